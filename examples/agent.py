@@ -45,7 +45,7 @@ class Progress:
 
 
 paid = app.map("paid", str)
-progress = app.view("progress", Progress)
+progress = app.query("progress", Progress)
 approved = app.signal("approved", bool)
 
 

@@ -37,7 +37,7 @@ PRICE = 100
 taken = app.map("taken", int)
 trips = app.map("trips", int)
 charges = app.map("charges", int)
-news = app.view("news", str)
+news = app.query("news", str)
 
 
 @app.error(status=409)

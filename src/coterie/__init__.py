@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from .topics import Event, Topic
     from .workflows import (
         Handle,
+        Query,
         Signal,
-        View,
         Workflow,
         gather,
         now,
@@ -68,7 +68,7 @@ else:
         **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
         **dict.fromkeys(("Database", "Item", "MapChange", "StrongMap", "Transaction"), "state"),
         **dict.fromkeys(("Event", "Topic"), "topics"),
-        **dict.fromkeys(("Handle", "Signal", "View", "Workflow"), "workflows"),
+        **dict.fromkeys(("Handle", "Signal", "Query", "Workflow"), "workflows"),
         **dict.fromkeys(("gather", "now", "patched", "sleep", "step", "step_key", "wait_for"), "workflows"),
     }
 
@@ -106,6 +106,7 @@ __all__ = [
     "Parked",
     "PermissionDenied",
     "Policy",
+    "Query",
     "RateLimited",
     "RemoteError",
     "Replicated",
@@ -117,7 +118,6 @@ __all__ = [
     "Topic",
     "Transaction",
     "Unavailable",
-    "View",
     "Workflow",
     "deadline",
     "gather",

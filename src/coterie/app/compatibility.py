@@ -11,7 +11,7 @@ from msgspec import inspect
 
 from ..codec import codec_for, fields_of, parts, type_name
 from ..services import MethodSpec, ParameterSpec
-from ..workflows import Queue, View, Workflow
+from ..workflows import Query, Queue, Workflow
 from .app import App
 
 __all__ = ["Change", "Verdict", "compare"]
@@ -45,7 +45,7 @@ def compare(old: App, new: App) -> list[Change]:
         _configs,
         _functions,
         _workflows,
-        _signals_and_views,
+        _signals_and_queries,
         _queues,
         _topics,
         _locks,
@@ -190,7 +190,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
     yield from _type(f"the result of {what}", old.result.info, new.result.info)
 
 
-def _signals_and_views(old: App, new: App) -> Iterator[Change]:
+def _signals_and_queries(old: App, new: App) -> Iterator[Change]:
     for name in old.signals.keys() - new.signals.keys():
         reason = "runs under way may wait for it: remove it when the last one has ended"
         yield Change(Verdict.TWO_STEPS, f"the signal {name!r}", reason)
@@ -200,9 +200,9 @@ def _signals_and_views(old: App, new: App) -> Iterator[Change]:
         before, after = old.signals[name].codec.info, new.signals[name].codec.info
         yield from _type(f"the signal {name!r}", before, after)
     shown, shows = (
-        {name: view.codec.info for name, view in app.declared(View).items()} for app in (old, new)
+        {name: query.codec.info for name, query in app.declared(Query).items()} for app in (old, new)
     )
-    yield from _stored("view", shown, shows)
+    yield from _stored("query", shown, shows)
 
 
 def _queues(old: App, new: App) -> Iterator[Change]:

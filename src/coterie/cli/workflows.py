@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from ..workflows import Head, Runs, Status
-from ..workflows.history import Filter, find_runs, last_step_at, read_run, views_of
+from ..workflows.history import Filter, find_runs, last_step_at, queries_of, read_run
 from ..workflows.replay import Replayed, replay
 from .options import Command, ListGroup, as_json, engine_options, epilog, load, note_if_empty, target
 from .output import echo, json_line, moment, print_json, print_table, span, visible
@@ -203,14 +203,14 @@ def show(target: str, run: str, json_: bool, **options: Any) -> None:
 
     async def body(runs: Runs) -> None:
         head, records = await read_run(runs, run)
-        views = {name: _plain(value) for name, value in (await views_of(runs, run)).items()}
+        queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
         now = runs.clock.time()
         replayed = await replay(app.workflows, app.errors, head, records, runs.payloads(run), now=now)
         steps = steps_of(head, records, replayed, now)
         values = {
             "arguments": _plain(head.arguments),
             "result": _plain(head.result) if head.status is Status.DONE else None,
-            "views": views,
+            "queries": queries,
         }
         note = (await notes_of(runs, [head]))[head.path]
         if json_:

@@ -10,10 +10,10 @@ from ..runtime.declarations import Declarations
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
+    from .queries import Query
     from .queues import Queue
     from .signals import Signal
     from .steps import Coro
-    from .views import View
     from .workflow import Workflow
 
 __all__ = ["WorkflowDeclarations"]
@@ -65,7 +65,7 @@ class WorkflowDeclarations(Declarations):
         A run stays with the `version` in which it began, and only nodes that declare it go on with it. So
         declare a new version beside the old one. For a small change there are `patches`: see `patched`.
 
-        With `encrypt`, arguments, results, signals and views are stored encrypted. With a `queue`, all runs
+        With `encrypt`, arguments, results, signals and queries are stored encrypted. With a `queue`, all runs
         wait for a place there, unless they are started in another one.
         """
 
@@ -82,9 +82,9 @@ class WorkflowDeclarations(Declarations):
         """Declare a signal: what the rest of the program can tell a run, as a value of type `tp`."""
         return self.declare("signal", workflows.Signal(name, tp))
 
-    def view(self, name: str, tp: type[R]) -> View[R]:
-        """Declare a view: what a run shows of itself to everybody, as a value of type `tp`."""
-        return self.declare("view", workflows.View(name, tp))
+    def query(self, name: str, tp: type[R]) -> Query[R]:
+        """Declare a query: what a run shows of itself to everybody, as a value of type `tp`."""
+        return self.declare("query", workflows.Query(name, tp))
 
     def queue(
         self, name: str, *, concurrency: int = 1000, per_key: int | None = None, per_s: float | None = None

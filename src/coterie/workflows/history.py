@@ -31,9 +31,9 @@ __all__ = [
     "find_runs",
     "fork",
     "last_step_at",
+    "queries_of",
     "read_run",
     "runs_in_pages",
-    "views_of",
 ]
 
 _PAGE = 500
@@ -141,8 +141,8 @@ async def _past_of(runs: Runs, head: Head) -> list[tuple[str, Record]]:
     return past_records(records)
 
 
-async def views_of(runs: Runs, path: str) -> dict[str, bytes]:
-    """Return what a run shows of itself, by view."""
+async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
+    """Return what a run shows of itself, by query."""
     entry = await runs.store.get(runs.keys.said(path))
     said = {} if entry is None else read_said(entry.value)
     return {name: await runs.payloads(path).read(value) for name, value in said.items()}

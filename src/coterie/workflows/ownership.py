@@ -58,7 +58,7 @@ class OwnedRun:
         self.payloads: Payloads = node.payloads(head.path)
         self.payloads.has_pieces = adopted
         self.said: Mapping[str, bytes] = {}
-        """What the run says of itself, by view."""
+        """What the run says of itself, by query."""
         self._head_key = node.keys.head(head.path)
         self._told: Mapping[str, bytes] = {}
         self._telling = asyncio.Lock()

@@ -108,7 +108,7 @@ class Run(OwnedRun, Player):
         cause, result = self.head.cause, b""
         arguments = await self.answer(partial(self.payloads.read, self.head.arguments))
         patches = {name: name in self.head.patches for name in self._workflow.patches}
-        if self._adopted and self.node.views:
+        if self._adopted and self.node.queries:
             self.said = await self.answer(self._read_said)  # Also by earlier turns, whose steps are gone.
         calls = Body(patches, self.head.began)
         calls.said.update(self.said)

@@ -32,6 +32,7 @@ from ..runtime import Attempts, Retention, Runtime, ask
 from .keys import Keys, joined
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
+from .queries import Query
 from .queues import Queue
 from .records import (
     RETENTION_S,
@@ -45,7 +46,6 @@ from .records import (
     read_signals,
 )
 from .signals import Signal
-from .views import View
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
@@ -77,7 +77,7 @@ class Runs:
         self.workflows: Mapping[str, Workflow[..., Any]] = workflows
         self.signals: Collection[str] = runtime.app.declared(Signal)
         """The names of the signals of the app."""
-        self.views: Collection[str] = runtime.app.declared(View)
+        self.queries: Collection[str] = runtime.app.declared(Query)
         self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
         self.errors: Errors = cast("Any", runtime.app).errors
         self.retention: Retention = Retention(ports.store, RETENTION_S)
@@ -260,27 +260,27 @@ class Runs:
             failures += 1
             await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))
 
-    async def query(self, path: str, view: str) -> bytes | None:
-        """Return what a run has said last under the name of a view, or None."""
+    async def query(self, path: str, query: str) -> bytes | None:
+        """Return what a run has said last under the name of a query, or None."""
         entry = await self.store.get(self.keys.said(path))
         if entry is None:
             await self.read(path)
             return None
-        return await self._said(path, entry.value, view)
+        return await self._said(path, entry.value, query)
 
-    async def _said(self, path: str, value: bytes, view: str) -> bytes | None:
-        said = read_said(value).get(view)
+    async def _said(self, path: str, value: bytes, query: str) -> bytes | None:
+        said = read_said(value).get(query)
         return None if said is None else await self.payloads(path).read(said)
 
-    async def follow(self, path: str, view: str) -> AsyncIterator[bytes]:
-        """Yield what a run says under the name of a view, until it has ended or is parked."""
+    async def follow(self, path: str, query: str) -> AsyncIterator[bytes]:
+        """Yield what a run says under the name of a query, until it has ended or is parked."""
         last = None
         async with aclosing(self._changes(path)) as changes:
             async for change in changes:
                 if change.value is None:
                     continue
                 if change.key == self.keys.said(path):
-                    said = await self._said(path, change.value, view)
+                    said = await self._said(path, change.value, query)
                     if said is not None and said != last:
                         last = said
                         yield said

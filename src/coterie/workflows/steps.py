@@ -68,7 +68,7 @@ class Body:
         self.names: set[str] = set() if parent is None else parent.names
         """The names that the program has given to steps of the run."""
         self.said: dict[str, bytes] = {} if parent is None else parent.said
-        """What the run says of itself, by view."""
+        """What the run says of itself, by query."""
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
         self.prefix: str = ""

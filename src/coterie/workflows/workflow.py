@@ -20,12 +20,12 @@ from ..runtime import Execution, checked_function, checked_name
 from .body import Stuck
 from .history import fork
 from .options import OPTIONS, Options
+from .queries import Query
 from .queues import Queue
 from .records import Status, path_of
 from .runs import Runs
 from .signals import Signal
 from .steps import ContinueCall, Coro, ask, body_here, digest
-from .views import View
 
 __all__ = ["Handle", "Workflow"]
 
@@ -87,18 +87,18 @@ class Handle(Generic[R]):
         """
         await self.workflow.runs().signal(self.path, signal.name, signal.encode(value))
 
-    async def query(self, view: View[A]) -> A | None:
-        """Return what the run shows in `view`, or None. A run that has ended still shows it."""
-        shown = await self.workflow.runs().query(self.path, view.name)
-        return None if shown is None else view.codec.decode(shown)
+    async def query(self, query: Query[A]) -> A | None:
+        """Return what the run shows in `query`, or None. A run that has ended still shows it."""
+        shown = await self.workflow.runs().query(self.path, query.name)
+        return None if shown is None else query.codec.decode(shown)
 
-    async def follow(self, view: View[A]) -> AsyncIterator[A]:
-        """Yield what the run shows in `view`, and each change, until the run has ended or is parked.
+    async def follow(self, query: Query[A]) -> AsyncIterator[A]:
+        """Yield what the run shows in `query`, and each change, until the run has ended or is parked.
 
         Changes that follow each other quickly may come as one.
         """
-        async for shown in self.workflow.runs().follow(self.path, view.name):
-            yield view.codec.decode(shown)
+        async for shown in self.workflow.runs().follow(self.path, query.name):
+            yield query.codec.decode(shown)
 
     async def retry(self) -> None:
         """Start a run that has failed or was cancelled again, from the beginning. Others are left alone."""

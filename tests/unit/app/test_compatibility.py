@@ -293,13 +293,13 @@ def test_versions_patches_and_keys_of_workflows() -> None:
     assert verdicts(program(encrypt=keys), program(encrypt=keys)) == {}
 
 
-def test_signals_views_and_queues() -> None:
+def test_signals_queries_and_queues() -> None:
     def program(tp: Any, places: int, name: str) -> App:
         app = App("shop")
         app.signal("approved", tp)
-        app.view("progress", tp)
+        app.query("progress", tp)
         app.queue("mails", concurrency=places)
-        for declare in (app.signal, app.view):
+        for declare in (app.signal, app.query):
             declare(name, int)
         app.queue(name, concurrency=1)
         return app
@@ -307,18 +307,18 @@ def test_signals_views_and_queues() -> None:
     assert verdicts(program(int, 3, "same"), program(int, 3, "same")) == {}
     assert verdicts(program(int, 3, "old"), program(int | None, 4, "new")) == {
         "the signal 'approved'": "two steps",
-        "the view 'progress'": "two steps",
+        "the query 'progress'": "two steps",
         "the signal 'old'": "two steps",
         "the queue 'old'": "two steps",
-        "the view 'old'": "compatible",
+        "the query 'old'": "compatible",
         "the signal 'new'": "compatible",
-        "the view 'new'": "compatible",
+        "the query 'new'": "compatible",
         "the queue 'new'": "compatible",
         "the queue 'mails'": "compatible",
     }
     assert verdicts(program(int, 3, "same"), program(str, 3, "same")) == {
         "the signal 'approved'": "breaks",
-        "the view 'progress'": "breaks",
+        "the query 'progress'": "breaks",
     }
 
 

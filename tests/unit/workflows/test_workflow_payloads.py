@@ -15,7 +15,7 @@ from coterie.workflows import payloads
 OLD, NEW = "o" * 32, "n" * 40
 app = App("values")
 go = app.signal("go", str)
-shown = app.view("shown", str)
+shown = app.query("shown", str)
 broken: list[int] = []
 
 
@@ -110,7 +110,7 @@ async def shows_once(number: int = 0) -> int:
     return await shows_once.continue_as_new(1)
 
 
-async def test_a_view_lasts_when_the_run_begins_anew_and_ends_with_it() -> None:
+async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it() -> None:
     async with Cluster(app, nodes=1) as cluster:
         run = await shows_once.start()
         assert await run.result() == 1
@@ -135,11 +135,11 @@ async def until_it_waits(run: Handle[Any]) -> None:
 def secret_app(keys: EncryptionKeys | None) -> tuple[App, Any]:
     app = App("values")
     app.signal("go", str)
-    view = app.view("shown", str)
+    query = app.query("shown", str)
 
     @app.workflow(encrypt=keys)
     async def whisper(word: str) -> str:
-        view.set(f"{word} shown")
+        query.set(f"{word} shown")
         told = await step(grow, word, 2)
         return told + await wait_for(go)
 

@@ -29,7 +29,7 @@ from coterie.workflows import Runs
 app = App("turns")
 sums = app.map("sums", int)
 go = app.signal("go", bool)
-progress = app.view("progress", int)
+progress = app.query("progress", int)
 keys: list[str] = []
 broken: list[str] = []
 fast = Retry(attempts=2, base_s=0.001, longest_s=0.002)

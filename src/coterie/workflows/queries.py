@@ -1,4 +1,4 @@
-"""`app.view`: what a run says of itself, to everybody who wants to know."""
+"""`app.query`: what a run says of itself, to everybody who wants to know."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from ..errors import InvalidArgument
 from ..runtime import checked_name
 from .steps import body_here
 
-__all__ = ["View"]
+__all__ = ["Query"]
 
 R = TypeVar("R")
 _MOST_BYTES = 32 * 1024
 
 
-class View(Generic[R]):
+class Query(Generic[R]):
     """What runs show of themselves, such as their progress: `await handle.query(progress)` reads it."""
 
     def __init__(self, name: str, tp: type[R]) -> None:
-        self.name: str = checked_name("a view", name)
+        self.name: str = checked_name("a query", name)
         self.codec: Codec[R] = codec_for(tp)
 
     def __repr__(self) -> str:
-        return f"<view {self.name}>"
+        return f"<query {self.name}>"
 
     def set(self, value: R) -> None:
         """Show `value` from now on. For the body of a workflow: it is stored before the next step begins."""
@@ -31,10 +31,10 @@ class View(Generic[R]):
         try:
             encoded = self.codec.encode(self.codec.validate(value))
         except UNENCODABLE as error:
-            raise InvalidArgument(f"the view {self.name!r}: {error}") from error
+            raise InvalidArgument(f"the query {self.name!r}: {error}") from error
         if len(encoded) > _MOST_BYTES:
             raise InvalidArgument(
-                f"the view {self.name!r} cannot show {len(encoded)} bytes: the limit is {_MOST_BYTES}",
+                f"the query {self.name!r} cannot show {len(encoded)} bytes: the limit is {_MOST_BYTES}",
                 hint="show a part of it, or a summary",
             )
         body.said[self.name] = encoded
