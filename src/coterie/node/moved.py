@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from types import TracebackType
-from typing import Any, Self, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -122,14 +121,10 @@ class MovedStore:
         return _MovedWatch(self._inner.watch(prefix), self._base)
 
 
-class _MovedWatch:
+class _MovedWatch(Watch):
     def __init__(self, inner: Watch, base: int) -> None:
         self._inner = inner
         self._base = base
-        self.aclose: Callable[[], Coroutine[Any, Any, None]] = inner.aclose
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Batch:
         batch = await self._inner.__anext__()
@@ -138,10 +133,5 @@ class _MovedWatch:
         )
         return Batch(batch.revision + self._base, tuple(changes), batch.snapshot)
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        await self.aclose()
+    async def aclose(self) -> None:
+        await self._inner.aclose()

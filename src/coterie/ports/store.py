@@ -27,7 +27,6 @@ There is no single order of all commits, so that commits that share no key can r
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Protocol, Self
 
@@ -188,19 +187,25 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Watch(Protocol):
-    """An endless iterator over batches. `aclose` ends it, even while `__anext__` waits."""
+    """An endless iterator over batches. `aclose` ends it, even while `__anext__` waits.
 
-    def __aiter__(self) -> AsyncIterator[Batch]: ...
+    An engine subclasses it and writes these two methods.
+    """
 
     async def __anext__(self) -> Batch: ...
 
     async def aclose(self) -> None: ...
 
-    async def __aenter__(self) -> Self: ...
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __aenter__(self) -> Self:
+        return self
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None: ...
+    ) -> None:
+        await self.aclose()
 
 
 class Store(Protocol):

@@ -9,11 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from types import TracebackType
-from typing import Protocol, Self
+from typing import Protocol
 
 from ...errors import Unavailable
-from ...ports.store import Batch, Change
+from ...ports.store import Batch, Change, Watch
 
 __all__ = ["MAX_BUFFERED_CHANGES", "Feed", "FeedWatch", "Source"]
 
@@ -65,7 +64,7 @@ class Feed:
             watch.lose_track()
 
 
-class FeedWatch:
+class FeedWatch(Watch):
     """One follower of a prefix; see `ports.store.Watch`."""
 
     def __init__(self, feed: Feed, prefix: str) -> None:
@@ -100,9 +99,6 @@ class FeedWatch:
         self._news.set()
         if self._beginning is not None:
             self._beginning.cancel()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Batch:
         while not self._closed:
@@ -157,11 +153,3 @@ class FeedWatch:
         self._closed = True
         self._feed.watches.pop(self, None)
         self.lose_track()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        await self.aclose()

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from itertools import groupby
-from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import grpc
 import grpc.aio
 
 from ...background import cancel_and_wait
 from ...errors import CoterieError, Unavailable
-from ...ports.store import Batch, Change
+from ...ports.store import Batch, Change, Watch
 from .messages import KeyValue, Watched, read_watch, watch_request
 from .refusals import Compacted, failed_call
 
@@ -28,7 +27,7 @@ _MAX_READY = 256
 _RETRY_S = 0.1
 
 
-class EtcdWatch:
+class EtcdWatch(Watch):
     """One follower of a prefix; see `ports.store.Watch`."""
 
     def __init__(self, store: EtcdStore, prefix: str) -> None:
@@ -48,9 +47,6 @@ class EtcdWatch:
         if self._task is not None:
             self._task.cancel()
         self._changed.set()
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Batch:
         while not self._closed:
@@ -149,11 +145,3 @@ class EtcdWatch:
         self.interrupt()
         if self._task is not None:
             await cancel_and_wait([self._task])
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        await self.aclose()

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
-from ...ports.store import Batch
+from ...ports.store import Batch, Watch
 
 if TYPE_CHECKING:
     from .store import MemoryStore
@@ -18,7 +17,7 @@ MAX_BUFFERED_CHANGES = 1024
 """How many changes a watch buffers for a slow reader. If there are more it begins anew with a snapshot."""
 
 
-class MemoryWatch:
+class MemoryWatch(Watch):
     """A watch of one prefix. The store offers it commits from its first `__anext__` to its `aclose`."""
 
     __slots__ = ("_buffer", "_buffered", "_changed", "_closed", "_needs_snapshot", "_store", "prefix")
@@ -46,9 +45,6 @@ class MemoryWatch:
         """Let a waiting `__anext__` notice that the store is closed."""
         self._changed.set()
 
-    def __aiter__(self) -> Self:
-        return self
-
     async def __anext__(self) -> Batch:
         while not self._closed:
             self._store.refresh()
@@ -69,14 +65,6 @@ class MemoryWatch:
         self._store.unfollow(self)
         self._clear()
         self._changed.set()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        await self.aclose()
 
     def _clear(self) -> None:
         self._buffer.clear()

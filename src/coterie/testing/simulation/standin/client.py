@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from types import TracebackType
-from typing import Self
 
 from ....engines.memory.log import MemoryLog
 from ....engines.memory.store import MemoryStore
@@ -125,7 +123,7 @@ class StandInStore:
         self._connection.close()
 
 
-class StandInWatch:
+class StandInWatch(Watch):
     """The stand-in's `Watch`, over a connection: the engine sends batches in order while both are alive."""
 
     def __init__(
@@ -141,9 +139,6 @@ class StandInWatch:
         self._closed = False
         self._task: asyncio.Task[None] | None = None
         """The engine's side; it belongs to the engine's process."""
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Batch:
         if self._task is None and not self._closed and self._error is None:
@@ -205,14 +200,6 @@ class StandInWatch:
         task = self._task
         if task is not None and not task.done():
             self._connection.requests.send(task.cancel, lambda: True)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        await self.aclose()
 
 
 class StandInLog:
