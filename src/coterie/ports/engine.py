@@ -16,8 +16,13 @@ from .wire import Wire, WireGuarantees
 
 __all__ = ["Engine", "EngineDescriptor", "Guarantees", "OpenEngine", "OpenTopic", "OpenWire", "mask_url"]
 
-_LOGIN = re.compile(r"(://|^\w+:)(?!/)([^/?#@:,]*)(:?)(?:(?!,\w+://|[?&][\w.]+=).)*@")
-"""A login up to the last `@` before the options: a password may have any character, though it should not."""
+_LOGIN = re.compile(
+    r"(://|^\w+:|\w(?::/+|//)(?=[^/?#@:,\s]*:[^/\s]*@))(?!/)([^/?#@:,]*)(:?)(?:(?!,\w+://|[?&][\w.]+=).)*@"
+)
+"""A login up to the last `@` before the options: a password may have any character, though it should not.
+
+The third alternative finds a login after a mistyped `://`, such as `postgresql:/user:password@host`.
+"""
 _SECRET_OPTION = re.compile(
     r"([?&;][^=&;]*(?:pass|pwd|secret|token|key|cred)[^=&;]*=)[^&;#\s]+", re.IGNORECASE
 )

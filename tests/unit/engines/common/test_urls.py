@@ -11,6 +11,7 @@ from coterie.engines.common.urls import options_of, split_url, tls_context, vali
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 from coterie.node import open_engine
+from coterie.ports.engine import mask_url
 
 
 def test_options_are_read_and_unknown_ones_refused() -> None:
@@ -44,3 +45,12 @@ def test_the_parts_of_a_url() -> None:
     assert split_url("nats://ann:p%2Fw@a:1,b:2?user=a@b").netloc == "ann:p%2Fw@a:1,b:2"
     with pytest.raises(InvalidConfiguration, match="port"):
         split_url("postgresql://a:5432,b:99999/db")
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "nats", "redis", "etcd"])
+@pytest.mark.parametrize("typo", [":/", ":///", "//", ":"])
+async def test_a_mistyped_url_does_not_show_its_password(scheme: str, typo: str) -> None:
+    url = f"{scheme}{typo}ann:hunter2@host/0"
+    with pytest.raises(InvalidConfiguration) as refused:
+        await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+    assert "hunter2" not in f"{refused.value} {mask_url(url)}"
