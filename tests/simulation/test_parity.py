@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coterie.testing.simulation.host.patches import installed
+from coterie.testing.simulation.host.install import installed
 from coterie.testing.simulation.network.loop import SimulationLoop
 from coterie.testing.simulation.tape import Tape
 

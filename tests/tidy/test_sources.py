@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import graphlib
 import re
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from pkgutil import walk_packages
+
+import grimp
 
 import coterie
 from coterie.engines import all_engines
@@ -118,6 +121,13 @@ def test_time_and_chance_come_from_the_ports() -> None:
         )
     }
     assert not found
+
+
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    """Imports inside functions count; those that only a type checker sees do not."""
+    graph = grimp.build_graph("coterie", exclude_type_checking_imports=True, cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
 
 
 def test_a_decision_does_no_io() -> None:

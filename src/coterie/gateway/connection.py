@@ -8,7 +8,7 @@ import logging
 import re
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import cast
+from typing import TYPE_CHECKING, cast
 from urllib.parse import unquote
 
 import h11
@@ -20,7 +20,9 @@ from .app import Gateway
 from .exchange import ResponseHeaders
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
 from .request import Message, Scope
-from .server import Connections
+
+if TYPE_CHECKING:
+    from .server import Connections
 
 __all__ = ["HttpConnection"]
 

@@ -26,8 +26,8 @@ from typing import Any, TypeVar
 from ...errors import InvalidArgument
 from .errors import ProcessFailed
 from .faults import CLASSES, Injected, Plan, Storm, swarm
+from .host.install import installed
 from .host.modules import PrivateModules
-from .host.patches import installed
 from .host.process import Host, Main, Process, State, freeze
 from .loop.tasks import pending_tasks
 from .members import Members

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import sys
-import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeAlias
@@ -19,7 +18,7 @@ from ..errors import refuse
 from ..network.loop import SimulationLoop
 from .environment import Environment
 
-__all__ = ["Answer", "Patches", "current_environment", "installed", "outside", "refused"]
+__all__ = ["Answer", "Patches", "current_environment", "outside", "refused"]
 
 Answer: TypeAlias = Callable[..., Any]
 """Answers for a replaced function. Called with the environment, the original function and its arguments."""
@@ -114,21 +113,3 @@ def _dispatcher(answer: Answer, original: Any) -> Any:
         return original(*args, **options) if here is None else answer(here, original, *args, **options)
 
     return simulated
-
-
-@contextmanager
-def installed() -> Generator[None, None, None]:
-    """Let simulated code see its own host while the block runs. A block within another does nothing."""
-    from . import patched_files, patched_signals, patched_system, patched_threads, patched_time
-
-    if hasattr(time.sleep, "__wrapped__"):
-        yield
-        return
-    patches = Patches()
-    try:
-        for module in (patched_time, patched_system, patched_files, patched_signals, patched_threads):
-            module.patch(patches)
-        patches.replace_imported()
-        yield
-    finally:
-        patches.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from ....engines.memory.log import MemoryLog
 from ....engines.memory.store import MemoryStore
@@ -26,7 +27,9 @@ from ....ports.store import (
 )
 from ..network.stack import Stack
 from .connection import Connection
-from .server import StandIn
+
+if TYPE_CHECKING:
+    from .server import StandIn
 
 __all__ = ["StandInClient", "StandInLog", "StandInStore"]
 

@@ -14,12 +14,12 @@ from ....errors import CoterieError
 from ....ports.store import Batch, Commit, Entry, Put
 from ..faults import Injected
 from ..tape import Stream
+from .client import StandInClient
 
 if TYPE_CHECKING:
     from ..host.process import Host, Process
     from ..loop.scope import Scope
     from ..world import World
-    from .client import StandInClient
 
 __all__ = ["StandIn", "Weakness"]
 
@@ -86,8 +86,6 @@ class StandIn:
 
     def open(self) -> StandInClient:
         """Return a client for the host whose code calls this."""
-        from .client import StandInClient
-
         return StandInClient(self, self.world.loop.stack)
 
     # What clients see of its state.

@@ -16,7 +16,8 @@ from dataclasses import dataclass, replace
 from types import FrameType
 from typing import Any
 
-from ..host.patches import installed, outside
+from ..host.install import installed
+from ..host.patches import outside
 from ..world import World
 from .universe import HUNG, Request, Result, Scenario, Settings, Verdict, result_of_hang, run_universe
 

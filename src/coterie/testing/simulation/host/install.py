@@ -1,0 +1,28 @@
+"""Installs all patches of the standard library for the length of a simulation."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from . import patched_files, patched_signals, patched_system, patched_threads, patched_time
+from .patches import Patches
+
+__all__ = ["installed"]
+
+
+@contextmanager
+def installed() -> Generator[None, None, None]:
+    """Let simulated code see its own host while the block runs. A block within another does nothing."""
+    if hasattr(time.sleep, "__wrapped__"):
+        yield
+        return
+    patches = Patches()
+    try:
+        for module in (patched_time, patched_system, patched_files, patched_signals, patched_threads):
+            module.patch(patches)
+        patches.replace_imported()
+        yield
+    finally:
+        patches.close()
