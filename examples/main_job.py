@@ -1,6 +1,6 @@
 """The main job: three nodes of the shop, one of them killed in the middle, and the books must balance.
 
-    make run                    all of it; exits with 0 only if nothing was lost or sold twice
+    make run                    all of it; exits with 0 only if each order was sold and shipped once
     make run ARGS=--serve       the same, and the shop stays open for you to play with
     make run ENGINE=etcd        on three members of etcd, whose leader is killed as well; or ENGINE=nats
     make run ENGINE=etcd+nats   state on etcd, events on NATS; or ENGINE=postgres+kafka
@@ -8,6 +8,7 @@
 
 Real processes, real HTTP, a real SIGKILL. Buyers repeat an order, with the same id and at another
 node, until they have an answer. In the end their receipts are held against the shop's own books.
+etcd keeps no events, so with ENGINE=etcd the nodes keep them in an SQLite file.
 """
 
 from __future__ import annotations
@@ -32,10 +33,13 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
+from coterie.engines import find_engine, keeps_events
 from coterie.testing import lab
 
 SHOP = Path(__file__).with_name("shop.py")
 ARTICLES = ("tea", "coffee", "cocoa", "sugar", "milk")
+SHIPPING_S = 60.0
+"""How long shipping may stand still before the job reports the missing parcels."""
 console = Console(highlight=False)
 
 
@@ -268,6 +272,18 @@ async def trade(nodes: list[ShopNode], engines: Engines | None, arguments: argpa
     return ledger
 
 
+async def wait_for_shipping(node: ShopNode) -> None:
+    """Return when every order is shipped, or when shipping has stood still for too long."""
+    shipped, moved = -1, time.monotonic()
+    while time.monotonic() - moved < SHIPPING_S:
+        (books,) = await read_books([node])
+        if books["shipped_orders"] >= books["charged_orders"]:
+            return
+        if books["shipped_orders"] > shipped:
+            shipped, moved = books["shipped_orders"], time.monotonic()
+        await asyncio.sleep(0.25)
+
+
 async def read_books(nodes: list[ShopNode]) -> list[dict[str, Any]]:
     """Ask every node for the books; they must all tell the same."""
     async with httpx.AsyncClient(timeout=30) as http:
@@ -303,7 +319,11 @@ def audit(ledger: Ledger, books: list[dict[str, Any]]) -> list[str]:
         complaints.append(f"{shop['delivered']} delivered is not {shop['left']} left and {shop['sold']} sold")
     if shop["left"] < 0:
         complaints.append(f"oversold: {shop['left']} left")
+    if shop["parcels"] != shop["shipped_orders"]:
+        complaints.append(f"shipped twice: {shop['parcels']} parcels for {shop['shipped_orders']} orders")
     if not ledger.gave_up:
+        if shop["shipped_orders"] != len(accepted):
+            complaints.append(f"shipped {shop['shipped_orders']} orders of {len(accepted)}")
         amount = sum(order["amount"] for order in accepted)
         if shop["charged"] != amount:
             complaints.append(f"charged {shop['charged']} cents for orders of {amount} cents")
@@ -324,6 +344,7 @@ def report(ledger: Ledger, books: dict[str, Any], complaints: list[str], took_s:
         ("attempts repeated", f"{ledger.failed_attempts} of {ledger.attempts}"),
         ("stock", f"{books['delivered']} delivered, {books['sold']} sold, {books['left']} left"),
         ("charged", f"{books['charged'] / 100:.2f} for {books['charged_orders']} orders"),
+        ("shipped", f"{books['parcels']} parcels for {books['shipped_orders']} orders"),
         ("wait for an answer", f"median {waits[len(waits) // 2] * 1000:.1f} ms"),
         ("longest interruption", f"{waits[-1]:.2f} s"),
         (
@@ -343,6 +364,9 @@ def report(ledger: Ledger, books: dict[str, Any], complaints: list[str], took_s:
 async def shop_nodes(arguments: argparse.Namespace, engine: tuple[str, ...]) -> AsyncIterator[list[ShopNode]]:
     """Three nodes on one engine, ended with the block whatever happens in it."""
     with tempfile.TemporaryDirectory(prefix="coterie-shop-") as directory:
+        if engine[:1] == ("--engine",) and not keeps_events(find_engine(engine[1])):
+            console.print("This engine keeps no events: the nodes keep them in SQLite.")
+            engine = ("--store", engine[1], "--log", f"sqlite:///{directory}/events.db")
         nodes = [ShopNode(f"shop-{number}", arguments.shop, Path(directory), engine) for number in (1, 2, 3)]
         try:
             await asyncio.gather(*(node.start() for node in nodes))
@@ -379,6 +403,7 @@ async def main(arguments: argparse.Namespace) -> int:
         began = time.monotonic()
         ledger = await trade(nodes, engines, arguments)
         took_s = time.monotonic() - began
+        await wait_for_shipping(nodes[0])
         books = await read_books(nodes)
         complaints = audit(ledger, books)
         if ledger.gave_up:

@@ -1,15 +1,17 @@
-"""A shop: services, strong maps, a workflow, and stock that is never sold twice.
+"""A shop: services, strong maps, a workflow, a topic, and stock that is never sold twice.
 
     coterie run examples/shop.py                            one node, http://127.0.0.1:8000
     coterie up examples/shop.py --nodes 3                   three nodes on this machine
     coterie call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
     coterie map scan examples/shop.py stock
     coterie workflows examples/shop.py                      orders that are under way
+    coterie topics examples/shop.py                         orders that wait to be shipped
     coterie sim examples/shop.py --universes 200            its promises, held to in 200 universes of faults
 
 Every order has an id that its buyer chose, and `checkout` runs once for each. So `Shop.buy` can be repeated
 with the same order, at any node, for as long as the buyer has no answer: it sells once, charges once, and
 gives the same receipt, also if the payment provider charges and then does not answer.
+Its last step publishes the order, and the consumer group `shipping` sends one parcel for it.
 """
 
 from __future__ import annotations
@@ -46,13 +48,15 @@ class Books:
     charged_orders: int
     charged: int
     owed: int
+    shipped_orders: int
+    parcels: int
 
     @property
     def balanced(self) -> bool:
         return (
             self.delivered == self.left + self.sold
             and self.owed == self.charged
-            and self.orders == self.charged_orders
+            and self.orders == self.charged_orders == self.shipped_orders == self.parcels
         )
 
 
@@ -75,6 +79,8 @@ stock = app.map("stock", int)
 delivered = app.map("delivered", int)
 sales = app.map("sales", Order)
 charges = app.map("charges", int)
+parcels = app.map("parcels", int)
+paid = app.topic("paid", Order, key=lambda order: order.id, partitions=3)
 
 
 @app.service
@@ -126,11 +132,25 @@ async def refund(order: Order) -> None:
     await payments.void(step_key())
 
 
+@app.transactional
+async def announce(txn: Transaction, order: Order) -> None:
+    """Publish the paid order. The event commits together with the record of this step."""
+    txn.publish(paid, order)
+
+
 @app.workflow
 async def checkout(order: Order) -> str:
     """Sell an order and return its receipt. If that fails, undo what was done."""
     await step(reserve, order, undo=release)
-    return await step(charge, order, undo=refund)
+    receipt = await step(charge, order, undo=refund)
+    await step(announce, order, pivot=True)  # A parcel cannot be called back.
+    return receipt
+
+
+@paid.subscribe(group="shipping")
+async def ship(order: Order, txn: Transaction) -> None:
+    """Send a parcel. It needs no check for duplicates: the write commits together with the offset."""
+    txn.put(parcels, order.id, await txn.get(parcels, order.id, 0) + 1)
 
 
 @app.transactional
@@ -168,6 +188,7 @@ class Shop:
         """Add everything up. Exact while nobody buys; a scan is not one snapshot."""
         sold = [item.value async for item in sales.scan()]
         charged = [item.value async for item in charges.scan() if item.value]
+        shipped = [item.value async for item in parcels.scan()]
         return Books(
             delivered=sum([item.value async for item in delivered.scan()]),
             left=sum([item.value async for item in stock.scan()]),
@@ -176,6 +197,8 @@ class Shop:
             charged_orders=len(charged),
             charged=sum(charged),
             owed=sum(order.amount for order in sold),
+            shipped_orders=len(shipped),
+            parcels=sum(shipped),
         )
 
 
@@ -217,14 +240,15 @@ async def buyer(number: int) -> None:
 
 @app.always
 async def nothing_is_sold_twice() -> None:
-    """What was delivered is on the shelf or sold, and only what was sold is charged."""
+    """What was delivered is on the shelf or sold, and only what was sold is charged and shipped."""
     books = await shop.books()
     assert books.left >= 0
     assert books.delivered == books.left + books.sold
     assert books.charged <= books.owed
+    assert books.parcels == books.shipped_orders <= books.charged_orders
 
 
 @app.eventually
 async def the_books_balance() -> bool:
-    """Every sale is charged when the last buyer has an answer."""
+    """Every sale is charged and shipped after the last buyer has an answer."""
     return (await shop.books()).balanced

@@ -60,6 +60,7 @@ def test_the_books_balance(tmp_path: Path) -> None:
     # It did what it says: orders were sold, the stock ran out for some, and every order has an answer.
     accepted, answered = map(int, re.findall(r"orders accepted +(\d+) of (\d+)", done.stdout)[0])
     sold_out = int(re.findall(r"sold out +(\d+)", done.stdout)[0])
+    assert f"{accepted} parcels for {accepted} orders" in done.stdout
     assert 0 < sold_out < accepted
     assert accepted + sold_out == answered == 200
     assert list(tmp_path.iterdir()) == []
@@ -122,6 +123,7 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
         ("lost_update", r"\d+ delivered is not \d+ left and \d+ sold"),
         ("forgotten_sale", r"lost: buyers hold receipts for \d+ articles, the books have \d+"),
         ("sold_again", r"sold twice: the books have \d+ articles sold, buyers ordered \d+"),
+        ("shipped_again", r"shipped twice: \d+ parcels for \d+ orders"),
     ],
 )
 def test_a_broken_shop_is_caught(tmp_path: Path, shop: str, complaint: str) -> None:

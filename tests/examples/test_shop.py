@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,10 @@ def order(*, quantity: int = 2, amount: int = 700) -> shop.Order:
     return shop.Order("o-1", "tea", quantity, amount)
 
 
-async def test_an_order_is_sold_and_charged_once() -> None:
+async def test_an_order_is_sold_charged_and_shipped_once() -> None:
     async def check() -> None:
+        async with aclosing(shop.parcels.watch()) as shipped:
+            await anext(shipped)
         books = await shop.Shop().books()
         assert books.balanced
         assert (books.left, books.charged) == (3, 700)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from typing import Any
 
 from coterie.errors import CoterieError
@@ -58,11 +59,11 @@ async def shop_under_faults(world: World, duration_s: float = 60.0, orders: int 
                     await asyncio.sleep(0.5)
             outcome["sold"] = sum(await asyncio.gather(*(buy(shop, buyer, orders) for buyer in range(4))))
             while True:
-                try:
-                    outcome["books"] = await shop.books()
-                    break
-                except CoterieError:
-                    await asyncio.sleep(0.5)
+                with suppress(CoterieError):
+                    books = outcome["books"] = await shop.books()
+                    if books.shipped_orders >= outcome["sold"]:
+                        break
+                await asyncio.sleep(0.5)
 
     await world.start("customers", customers)
     async with world.storm(duration_s, hosts=[*NODES, engine.name]):

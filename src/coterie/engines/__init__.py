@@ -14,9 +14,18 @@ from typing import Any
 from ..errors import InvalidConfiguration, most_similar
 from ..ports.engine import EngineDescriptor, Guarantees
 from ..ports.guarantees import Durability
+from ..ports.log import LogGuarantees
 from ..ports.store import StoreGuarantees
 
-__all__ = ["DEFAULT_URL", "all_engines", "engines_that_outlive", "find_engine", "keeps_state", "load"]
+__all__ = [
+    "DEFAULT_URL",
+    "all_engines",
+    "engines_that_outlive",
+    "find_engine",
+    "keeps_events",
+    "keeps_state",
+    "load",
+]
 
 _BUILT_IN = (
     "sqlite",
@@ -73,8 +82,17 @@ def load(engine: EngineDescriptor, reference: str) -> Any:
 
 def keeps_state(engine: EngineDescriptor) -> bool:
     """Return whether the engine offers a store, and not only a log."""
+    return _offers(engine, StoreGuarantees)
+
+
+def keeps_events(engine: EngineDescriptor) -> bool:
+    """Return whether the engine offers a log, and not only a store."""
+    return _offers(engine, LogGuarantees)
+
+
+def _offers(engine: EngineDescriptor, kind: type) -> bool:
     configurations: Mapping[str, Guarantees] = load(engine, engine.guarantees)
-    return any(isinstance(each, StoreGuarantees) for port in configurations.values() for each in port)
+    return any(isinstance(each, kind) for port in configurations.values() for each in port)
 
 
 def engines_that_outlive(durability: Durability) -> list[str]:
