@@ -36,6 +36,9 @@ Kind: TypeAlias = Literal[
     "take",  # units of a shared rate limit; subject: limit, key, units; result: false if the Store was away
     "run",  # a scheduled function runs for one tick; subject: the `Job` and the `Tick`
     "lead",  # the function of a leader runs; subject: the lease
+    "publish",  # events are published outside a transaction; subject: the `Publication`
+    "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
+    "dead_letter",  # a group gives an event up; subject: the `Delivery`
 ]
 KINDS: frozenset[Kind] = frozenset(get_args(Kind))
 

@@ -12,9 +12,10 @@ from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime
 from ..telemetry import Counter, Family, gauge
 from .consumer import Consumer
 from .groups import Groups, Ownership, Unit, Worker
-from .keeper import Keeper
-from .keys import KEEPER, Keys
+from .handling import Handler
+from .keys import RELAY, Keys
 from .publishing import IDS_S, Publisher, relay_question
+from .relay import Relay
 from .subscription import Subscription
 from .topic import Topic
 
@@ -61,7 +62,7 @@ class TopicBlock(Block):
             subscriptions = runtime.app.declared(Subscription).values()
             units = [
                 *(
-                    Unit(f"{KEEPER}/{each.name}", each.partitions, partial(self._keep, each))
+                    Unit(f"{RELAY}/{each.name}", each.partitions, partial(self._relay, each))
                     for each in topics
                 ),
                 *(
@@ -72,14 +73,14 @@ class TopicBlock(Block):
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
             runtime.subscriptions = tuple(unit.name for unit in units)
 
-    def _keep(self, topic: Topic[Any], owner: Ownership) -> Worker:
-        keeper = Keeper(owner, topic, self._publishers[topic])
-        self.runtime.control.answer(relay_question(topic.name, owner.partition), keeper.wake)
-        return keeper
+    def _relay(self, topic: Topic[Any], owner: Ownership) -> Worker:
+        relay = Relay(owner, topic, self._publishers[topic])
+        self.runtime.control.answer(relay_question(topic.name, owner.partition), relay.wake)
+        return relay
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
-        publishers = [self._publishers[each] for each in subscription.topic.with_dead_letters]
-        return Consumer(owner, subscription, publishers, self._events)
+        handler = Handler(self.runtime, subscription, self._events)
+        return Consumer(owner, handler, self._publishers[subscription.topic])
 
     async def run(self) -> None:
         if self._groups is not None:

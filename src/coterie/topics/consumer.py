@@ -4,27 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from ..background import backoff_s, cancel_and_wait
-from ..codec import UNREADABLE
-from ..context import CURRENT, Call
-from ..errors import DeadlineExceeded, Fenced, InvalidArgument, Overloaded, Unavailable
+from ..errors import DeadlineExceeded, Fenced, Overloaded, Unavailable
 from ..ports import Store
 from ..ports.log import Stored
 from ..ports.store import Commit, Put
 from ..runtime import Execution, Journal, Record, Step
-from .events import NUMBER, ONLY, Outgoing, encode, event_of, header, number_of
+from .events import ONLY, encode, header, number_of
 from .groups import Replaced
+from .handling import Handler
 from .positions import start_of
 from .progress import Cursor, Item, Progress, covered, read_cursor
 from .restored import forget_lost, offsets_of
 from .subscription import Subscription
 
 if TYPE_CHECKING:
-    from ..telemetry import Counter
     from .groups import Ownership
     from .publishing import Publisher
 
@@ -52,19 +49,14 @@ async def _no_lease() -> int:
 class Consumer:
     """Handles the events of the partition that `owner` owns."""
 
-    def __init__(
-        self,
-        owner: Ownership,
-        subscription: Subscription[Any],
-        publishers: Sequence[Publisher],
-        events: Counter,
-    ) -> None:
+    def __init__(self, owner: Ownership, handler: Handler, publisher: Publisher) -> None:
+        subscription = handler.subscription
         runtime, keys = owner.groups.runtime, owner.groups.keys
         self.subscription: Subscription[Any] = subscription
         self._runtime = runtime
         self._store: Store = runtime.ports.store
-        self._publisher, self._dead = publishers
-        self._events = events
+        self._publisher = publisher
+        self._handler = handler
         self._owner = owner
         self._cursor_key = keys.cursor(subscription.name, owner.partition)
         self._done = keys.done(subscription.name, owner.partition)
@@ -221,7 +213,6 @@ class Consumer:
         if failure is None:
             self._end(batch, "handled")
             return
-        self._events.add((self.subscription.name, "failed"))
         if len(batch) == 1:
             await self._failed_one(batch[0], failure)
             return
@@ -251,16 +242,12 @@ class Consumer:
 
     async def _failed_one(self, item: Item, failure: BaseException) -> None:
         """Let an event be tried again later, or give it up."""
-        retry = self.subscription.retry
+        assert item.stored is not None  # noqa: S101 - it has just failed
         self._progress.fail(item)
-        if item.failures >= retry.attempts:
+        pause_s = self._handler.failed(self._owner.partition, item.stored, item.failures, failure)
+        if pause_s is None:
             await self._give_up(item, failure)
             return
-        pause_s = retry.pause_s(item.failures, self._runtime.ports.entropy.random(), failure)
-        _log.warning(
-            "%s: event %d of partition %d has failed and is tried again in %.2f s: %r",
-            self.subscription.name, item.offset, self._owner.partition, pause_s, failure,
-        )  # fmt: skip
         asyncio.get_running_loop().call_later(pause_s, self._again, item)
 
     def _again(self, item: Item) -> None:
@@ -270,8 +257,8 @@ class Consumer:
 
     async def _call(self, batch: Sequence[Item]) -> None:
         """Call the handler. If it is a transaction, its commit says that the events are done."""
-        subscription, runtime = self.subscription, self._runtime
-        events = [self._event(item) for item in batch]
+        subscription = self.subscription
+        events = [item.stored for item in batch if item.stored is not None]
         own = None
         if subscription.transaction is not None:
             offsets = [item.offset for item in batch]
@@ -279,60 +266,28 @@ class Consumer:
             key = f"{self._done}{max(offsets):016}"
             own = Step(self._journal, key, Record("event", b"", encode(offsets) if len(batch) > 1 else b""))
         execution = Execution(self._journal, f"{self._done}{batch[0].offset:016}/", own)
-        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
-        handler: Callable[[Any], Any] = subscription.transaction or subscription.handler
-        await handler(events if subscription.gives == "batch" else events[0])
-
-    def _event(self, item: Item) -> Any:
-        assert item.stored is not None  # noqa: S101 - it was loaded
-        topic = self.subscription.topic
-        try:
-            value = topic.decode(item.stored.record)
-        except (InvalidArgument, *UNREADABLE) as error:
-            item.failures = self.subscription.retry.attempts  # Another attempt would find the same.
-            raise InvalidArgument(f"the event is no valid {topic!r}: {error}") from error
-        if self.subscription.gives != "event":
-            return value
-        return event_of(value, topic.name, self._owner.partition, item.stored, item.failures + 1)
+        await self._handler.call(self._owner.partition, events, batch[0].failures + 1, execution)
 
     def _end(self, batch: Sequence[Item], how: str) -> None:
         for item in batch:
             self._progress.done(item)
-            self._events.add((self.subscription.name, how))
+        if how != "dead":
+            self._handler.count(how, len(batch))
         self._changed.set()
         self._start_handling()
 
     async def _give_up(self, item: Item, failure: BaseException) -> None:
         """Put an event into the dead letters, and go on with the next one of its key."""
         assert item.stored is not None  # noqa: S101 - it has just failed
-        record, partition = item.stored.record, self._owner.partition
-        _log.error(
-            "%s: event %d of partition %d goes to the dead letters after %d attempts",
-            self.subscription.name, item.offset, partition, item.failures, exc_info=failure,
-        )  # fmt: skip
-        trace = "".join(traceback.format_exception(failure))[-_MOST_ERROR:]
-        headers = {
-            "group": self.subscription.group,
-            "partition": str(partition),
-            "offset": str(item.offset),
-            "attempts": str(item.failures),
-            "error": f"{type(failure).__name__}: {failure}"[:_MOST_ERROR],
-            "trace": trace,
-        }
-        kept = [each for each in record.headers if each[0] not in {NUMBER, ONLY}]  # They are for this topic.
-        letter = Outgoing(record.value, record.key, (*kept, *headers.items()))
-        put, to = self._dead.stage(letter)
         done = Put(f"{self._done}{item.offset:016}", encode(Record("event")))
-        outages = 0
-        while True:
-            try:
-                await self._owner.commit(Commit((put, done)))
-                break
-            except _PASSING:
-                outages += 1
-                await asyncio.sleep(backoff_s(outages, first_s=0.05, longest_s=_LONGEST_PAUSE_S))
+        await self._handler.give_up(
+            self._owner.partition,
+            item.stored,
+            item.failures,
+            failure,
+            lambda put: self._owner.commit(Commit((put, done))),
+        )
         self._journal.keys.add(done.key)
-        self._dead.wake(to)
         self._end([item], "dead")
 
     # The cursor.

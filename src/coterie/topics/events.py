@@ -15,7 +15,6 @@ __all__ = [
     "NUMBER",
     "ONLY",
     "Event",
-    "Outgoing",
     "encode",
     "event_of",
     "number_of",
@@ -50,24 +49,12 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     headers: Mapping[str, str] = {}
 
 
-class Outgoing(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An event that a commit has published, until it is in the Log."""
-
-    value: bytes
-    key: str
-    headers: tuple[tuple[str, str], ...] = ()
-
-    @property
-    def plain_record(self) -> Record:
-        """The event as it is written to the Log at once."""
-        return Record(self.value, self.key, self.headers)
-
-    def record(self, number: int) -> Record:
-        """Return the event as it is written to the Log."""
-        return Record(self.value, self.key, (*self.headers, (NUMBER, str(number))))
+read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in the outbox")
 
 
-read_outgoing: Callable[[bytes], Outgoing] = record_decoder(Outgoing, "an event on its way")
+def with_header(record: Record, name: str, text: str) -> Record:
+    """Return a record with one more header."""
+    return Record(record.value, record.key, (*record.headers, (name, text)))
 
 
 def header(record: Record, name: str) -> str:

@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from ..ports.log import Stored
+from ..ports.log import Record, Stored
 from ..ports.store import Store
 from ..runtime import read_all
-from .events import ONLY, Outgoing, header
-from .keys import KEEPER, Keys
+from .events import ONLY, header
+from .keys import RELAY, Keys
 from .progress import read_cursor
 from .topic import Topic
 
@@ -63,7 +63,7 @@ async def facts_of(store: Store, app: str, topic: Topic[Any]) -> TopicFacts:
     owners: dict[str, dict[str, int]] = {}
     for entry in await read_all(store, keys.owners):
         group, of, _ = entry.key.rsplit("/", 3)[1:]
-        if of == topic.name and group != KEEPER:
+        if of == topic.name and group != RELAY:
             cursors.setdefault(group, {})
             nodes = owners.setdefault(group, {})
             nodes[entry.value.decode()] = nodes.get(entry.value.decode(), 0) + 1
@@ -106,7 +106,7 @@ async def replay(topic: Topic[Any], group: str = "") -> int:
         to = header(record, "group")
         if to and group in {"", to}:
             kept = tuple(each for each in record.headers if each[0] not in {*_OF_A_DEATH, "id", "number"})
-            event = Outgoing(record.value, record.key, (*kept, (ONLY, to)))
+            event = Record(record.value, record.key, (*kept, (ONLY, to)))
             id_ = f"replay {partition}/{letter.offset}"
             count += await publisher.publish_once(event, id_=id_)
     return count

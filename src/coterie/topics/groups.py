@@ -57,7 +57,7 @@ class Worker(Protocol):
 
 
 class Unit(msgspec.Struct, frozen=True, eq=False):
-    """A group and its topic, or the keepers of a topic: something whose partitions the nodes share."""
+    """A group and its topic, or the relays of a topic: something whose partitions the nodes share."""
 
     name: str
     partitions: int

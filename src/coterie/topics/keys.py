@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from ..runtime.names import quoted
 
-__all__ = ["KEEPER", "Keys"]
+__all__ = ["RELAY", "Keys"]
 
-KEEPER = "-"
+RELAY = "-"
 """The group that looks after the partitions themselves. No other group can have this name."""
 
 

@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
+
 from ..background import Background
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, NotFound
 from ..membership import MembershipBlock
@@ -15,8 +17,8 @@ from ..ports import Log, Store
 from ..ports.log import Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime, ask
-from .events import ID, Event, Outgoing, encode, event_of, number_of
-from .keys import KEEPER, Keys
+from .events import ID, Event, encode, event_of, number_of
+from .keys import RELAY, Keys
 from .positions import start_of
 from .progress import read_cursor
 from .subscription import Start, Subscription
@@ -24,7 +26,7 @@ from .subscription import Start, Subscription
 if TYPE_CHECKING:
     from .topic import Topic
 
-__all__ = ["IDS_S", "Publisher", "relay_question"]
+__all__ = ["IDS_S", "Publication", "Publisher", "relay_question"]
 
 E = TypeVar("E")
 
@@ -41,6 +43,15 @@ _LONGEST_S = 10 * 366 * 86400.0
 def relay_question(topic: str, partition: int) -> str:
     """Return what a node is asked that there are events to relay."""
     return f"relay {topic}/{partition}"
+
+
+class Publication(msgspec.Struct, frozen=True):
+    """Events that are published together: the subject of the operation `publish`."""
+
+    topic: Topic[Any]
+    records: Sequence[Record]
+    id: str = ""
+    after_s: float = 0.0
 
 
 class Publisher:
@@ -81,16 +92,21 @@ class Publisher:
         return zlib.crc32(key.encode()) % count if key else self._entropy.randbelow(count)
 
     async def publish(
-        self, topic: Topic[Any], events: Iterable[Outgoing], *, id_: str = "", after_s: float = 0.0
+        self, topic: Topic[Any], events: Iterable[Record], *, id_: str = "", after_s: float = 0.0
     ) -> None:
         """Store events, and return when that is done."""
+        records = list(events)
+        with self._runtime.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
+            await self._publish(records, id_, after_s)
+
+    async def _publish(self, events: Sequence[Record], id_: str, after_s: float) -> None:
         if id_ or after_s:
             for event in events:
                 await self.publish_once(event, id_=id_, after_s=after_s)
             return
         parts: dict[int, list[Record]] = {}
         for event in events:
-            parts.setdefault(self.partition_of(event.key), []).append(event.plain_record)
+            parts.setdefault(self.partition_of(event.key), []).append(event)
         appending = (self._append(partition, records) for partition, records in parts.items())
         await asyncio.gather(*appending)
 
@@ -102,8 +118,8 @@ class Publisher:
                 await self.create()
                 await self.log.append(self.name, partition, part)
 
-    async def publish_once(self, event: Outgoing, *, id_: str = "", after_s: float = 0.0) -> bool:
-        """Publish an event by a commit to the Store, from where a keeper takes it to the Log.
+    async def publish_once(self, event: Record, *, id_: str = "", after_s: float = 0.0) -> bool:
+        """Publish an event by a commit to the Store, from where a relay takes it to the Log.
 
         Returns false if one with this id was published within the last day.
         """
@@ -126,23 +142,23 @@ class Publisher:
         self.wake(partition)
         return True
 
-    def stage(self, event: Outgoing, after_s: float = 0.0, id_: str = "") -> tuple[Put, int]:
+    def stage(self, event: Record, after_s: float = 0.0, id_: str = "") -> tuple[Put, int]:
         """Return the write that publishes an event, for a commit, and the partition that it is for."""
         if not 0 <= after_s <= _LONGEST_S:
             raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
         partition, unique = self.partition_of(event.key), self._entropy.identifier()
-        event = Outgoing(event.value, event.key, (*event.headers, (ID, id_ or unique)))
+        event = Record(event.value, event.key, (*event.headers, (ID, id_ or unique)))
         prefix = (self._keys.later if after_s else self._keys.outbox)(self._topic.name, partition)
         due = self._clock.time() + after_s  # An import keeps only the order of the keys.
         return Put(f"{prefix}{due:017.6f}/{unique}", encode(event)), partition
 
     def wake(self, partition: int) -> None:
-        """Tell the keeper of a partition that there are events for it. If that fails, it finds them later."""
-        self._background.run(f"waking a keeper of {self._topic.name}", lambda: self._wake(partition))
+        """Tell the relay of a partition that there are events for it. If that fails, it finds them later."""
+        self._background.run(f"waking a relay of {self._topic.name}", lambda: self._wake(partition))
 
     async def _wake(self, partition: int) -> None:
         with suppress(CoterieError):
-            entry = await self._store.get(self._keys.owner(f"{KEEPER}/{self._topic.name}", partition))
+            entry = await self._store.get(self._keys.owner(f"{RELAY}/{self._topic.name}", partition))
             owner = "" if entry is None else entry.value.decode()
             members = self._runtime.block(MembershipBlock).members
             address = next((each.address for each in members if each.id == owner), "")

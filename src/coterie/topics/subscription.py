@@ -73,6 +73,8 @@ class Subscription(Generic[E]):
         self.ordered: bool = ordered
         self.concurrency: int = 1 if gives == "batch" else concurrency
         self.retry: Retry = retry
+        self.dead_letter: Topic[E] | None = topic.dead_letters
+        self.timeout_s: float = 300.0
         self.gives: Literal["value", "event", "batch"] = gives
         self.most: int = most
         self.within_s: float = within_s

@@ -16,7 +16,7 @@ from ..ports.store import Put
 from ..resilience import Retry
 from ..runtime import checked_name
 from ..state import StrongMap, Transaction
-from .events import Event, Outgoing
+from .events import Event
 from .formats import Format, Json, MessagePack
 from .subscription import Start, Subscribing, Subscription
 
@@ -108,7 +108,7 @@ class Topic(Generic[E]):
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
         await self.binding().publish(self, map(self.outgoing, events))
 
-    def outgoing(self, event: E) -> Outgoing:
+    def outgoing(self, event: E) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
         try:
             value, headers = self.format.encode(self.codec, self.codec.validate(event))
@@ -124,7 +124,7 @@ class Topic(Generic[E]):
             raise InvalidArgument(
                 f"the key of an event must be text of up to 200 characters, not {key!r:.60}"
             )
-        return Outgoing(value, key, tuple(headers.items()))
+        return Record(value, key, tuple(headers.items()))
 
     def decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""

@@ -1,10 +1,10 @@
-"""`Keeper`: looks after one partition of a topic, whoever subscribes.
+"""`Relay`: looks after one partition of a topic, whoever subscribes.
 
 It takes events from the Store to the Log that commits have published, and deletes events that are too old.
 
-Each event gets a number, without gaps, in a commit before it is appended. If the keeper dies after that, the
+Each event gets a number, without gaps, in a commit before it is appended. If the relay dies after that, the
 next one appends the same events again under the same numbers, and readers skip what is not above the last
-number that they have seen. So they also skip an append that comes late, from a keeper that was replaced.
+number that they have seen. So they also skip an append that comes late, from a relay that was replaced.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..background import wait_at_most
 from ..codec import record_decoder
 from ..ports.store import Commit, Entry, Put
 from ..runtime import read_all
-from .events import encode, read_outgoing
+from .events import NUMBER, encode, read_outgoing, with_header
 from .positions import find_time
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from .publishing import Publisher
     from .topic import Topic
 
-__all__ = ["Keeper"]
+__all__ = ["Relay"]
 
 _LOOK_S = 5.0
 """How often it looks for events, if nobody tells it of some."""
@@ -53,7 +53,7 @@ class _Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _read_plan: Callable[[bytes], _Plan] = record_decoder(_Plan, "events on their way")
 
 
-class Keeper:
+class Relay:
     """Keeps the partition that `owner` owns."""
 
     def __init__(self, owner: Ownership, topic: Topic[Any], publisher: Publisher) -> None:
@@ -74,13 +74,13 @@ class Keeper:
         return True
 
     async def finish(self, within_s: float) -> None:
-        """Nothing: the next keeper goes on wherever this one stops."""
+        """Nothing: the next relay goes on wherever this one stops."""
 
     async def run(self) -> None:
         """Keep the partition until cancelled."""
         entry = await self._store.get(self._relay)
         plan = _Plan() if entry is None else _read_plan(entry.value)
-        if plan.keys:  # The last keeper may have died before it had appended them.
+        if plan.keys:  # The last relay may have died before it had appended them.
             found = await asyncio.gather(*map(self._store.get, plan.keys))
             await self._append(plan, [each for each in found if each is not None])
         trim_at = 0.0
@@ -121,7 +121,9 @@ class Keeper:
 
     async def _append(self, plan: _Plan, entries: Sequence[Entry]) -> None:
         numbers = {key: plan.first + place for place, key in enumerate(plan.keys)}
-        records = [read_outgoing(entry.value).record(numbers[entry.key]) for entry in entries]
+        records = [
+            with_header(read_outgoing(entry.value), NUMBER, str(numbers[entry.key])) for entry in entries
+        ]
         # Topics of others take one record at a time. That is safe, since each comes after the last one.
         together = self._publisher.log.guarantees.max_append_records
         for first in range(0, len(records), together):

@@ -1,0 +1,138 @@
+"""`Handler`: calls the handler of a subscription, and decides what happens when it fails.
+
+It does not know where events come from. Whoever reads a partition or a queue keeps track of what is done.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from ..codec import UNREADABLE
+from ..context import CURRENT, Call
+from ..errors import DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from ..ports.log import Record, Stored
+from ..ports.store import Put
+from ..runtime import Execution, Operation, Runtime
+from ..telemetry import Counter
+from .events import NUMBER, ONLY, event_of
+from .subscription import Subscription
+
+__all__ = ["OUTAGES", "Delivery", "Handler", "Undecodable"]
+
+_log = logging.getLogger("coterie.topics")
+
+OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
+"""Errors that say nothing about the event. They do not count as attempts."""
+_MAX_ERROR = 2000
+"""How many characters of an error, and of its traceback, a dead letter keeps."""
+
+
+class Undecodable(Exception):
+    """The event is not of the topic's type, so another attempt cannot succeed."""
+
+
+class Delivery(msgspec.Struct, frozen=True):
+    """The events for one call of a handler: the subject of the operations `handle` and `dead_letter`."""
+
+    subscription: Subscription[Any]
+    partition: int
+    events: Sequence[Stored]
+    attempt: int
+
+
+class Handler:
+    """Runs the handler of `subscription` on this node. `counter` counts events by what became of them."""
+
+    def __init__(self, runtime: Runtime, subscription: Subscription[Any], counter: Counter) -> None:
+        self.subscription: Subscription[Any] = subscription
+        self.observed: bool = runtime.operations.observed("handle")
+        self._runtime = runtime
+        self._counter = counter
+        self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
+
+    def count(self, what: str, events: int = 1) -> None:
+        """Count events as `handled`, `failed`, `dead` or `lost`."""
+        self._counter.add((self.subscription.name, what), events)
+
+    async def call(
+        self, partition: int, events: Sequence[Stored], attempt: int, execution: Execution | None
+    ) -> None:
+        """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
+        if self.observed:
+            with self.operation(partition, events, attempt):
+                await self._function(self.enter(partition, events, attempt, execution))
+        else:
+            await self._function(self.enter(partition, events, attempt, execution))
+
+    def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
+        """Return the operation that observers see for one call of the handler."""
+        delivery = Delivery(self.subscription, partition, events, attempt)
+        return self._runtime.operations.begin("handle", self.subscription.name, delivery)
+
+    def enter(
+        self, partition: int, events: Sequence[Stored], attempt: int, execution: Execution | None
+    ) -> Any:
+        """Let the current task run within `execution`, and return the argument for the handler."""
+        runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
+        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
+        try:
+            if gives == "batch":
+                return [topic.decode(each.record) for each in events]
+            value = topic.decode(events[0].record)
+        except (InvalidArgument, *UNREADABLE) as error:
+            raise Undecodable(f"the event does not fit the type of {topic!r}: {error}") from error
+        return value if gives == "value" else event_of(value, topic.name, partition, events[0], attempt)
+
+    def failed(self, partition: int, event: Stored, attempt: int, error: BaseException) -> float | None:
+        """Note a failed attempt. Return the seconds until the next one, or None to give the event up."""
+        subscription, retry = self.subscription, self.subscription.retry
+        self.count("failed")
+        hopeless = attempt >= retry.attempts or isinstance(error, Undecodable)
+        if hopeless and subscription.dead_letter is not None:
+            return None
+        pause_s = retry.pause_s(attempt, self._runtime.ports.entropy.random(), error)
+        _log.warning(
+            "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
+            subscription.name, attempt, event.offset, partition, pause_s, error,
+        )  # fmt: skip
+        return pause_s
+
+    async def give_up(
+        self,
+        partition: int,
+        event: Stored,
+        attempt: int,
+        error: BaseException,
+        commit: Callable[[Put], Awaitable[object]],
+    ) -> None:
+        """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
+        subscription, record = self.subscription, event.record
+        facts = {
+            "group": subscription.group,
+            "partition": str(partition),
+            "offset": str(event.offset),
+            "attempts": str(attempt),
+            "error": _printable(f"{type(error).__name__}: {error}"[:_MAX_ERROR]),
+            "trace": _printable("".join(traceback.format_exception(error))[-_MAX_ERROR:]),
+        }
+        kept = [each for each in record.headers if each[0] not in {NUMBER, ONLY, *facts}]
+        publisher = self._runtime.bindings[subscription.dead_letter]
+        put, target = publisher.stage(Record(record.value, record.key, (*kept, *facts.items())))
+        delivery = Delivery(subscription, partition, (event,), attempt)
+        with self._runtime.operations.begin("dead_letter", subscription.name, delivery):
+            await commit(put)
+        publisher.wake(target)
+        self.count("dead")
+        _log.error(
+            "%s: the event at offset %d of partition %d went to %r after attempt %d",
+            subscription.name, event.offset, partition, subscription.dead_letter, attempt, exc_info=error,
+        )  # fmt: skip
+
+
+def _printable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
