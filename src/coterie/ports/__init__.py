@@ -9,6 +9,7 @@ from .entropy import Entropy
 from .guarantees import Consistency, Durability, Scope
 from .log import Log, LogGuarantees
 from .participant import OpenParticipant, Participant, SqlConnection
+from .queue import Queue
 from .store import Store, StoreGuarantees
 from .wire import Wire, WireGuarantees
 
@@ -26,6 +27,7 @@ __all__ = [
     "OpenTopic",
     "OpenWire",
     "Participant",
+    "Queue",
     "Scope",
     "SqlConnection",
     "Store",

@@ -1,0 +1,67 @@
+"""The `Queue` port: a queue of another program, whose broker hands each message to one of its consumers.
+
+Unlike a `Log`, a queue has no offsets and cannot be read again. The contract:
+
+* `send` returns after the broker has confirmed all messages. It keeps their order.
+* The broker keeps a message until a consumer acknowledges it. If that consumer disappears first, the broker
+  delivers the message again, to any consumer and in any order.
+* An acknowledgement can be lost. Then the message is delivered again, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol, runtime_checkable
+
+import msgspec
+
+from .log import Record
+
+__all__ = ["Message", "Queue"]
+
+
+class Message(msgspec.Struct, frozen=True, gc=False):
+    """A record in a queue. Its `id` is the same in every delivery, and empty if the sender gave it none."""
+
+    record: Record
+    id: str = ""
+
+
+@runtime_checkable
+class Queue(Protocol):
+    """One existing queue; see the module for the contract. Only one task at a time receives from it.
+
+    It connects when it is first used, and again after an outage. Methods may raise `Unavailable`,
+    `PermissionDenied`, and `InvalidConfiguration` if the queue does not exist.
+    """
+
+    async def check(self) -> None:
+        """Return if the queue exists."""
+        ...
+
+    async def send(self, messages: Sequence[Message]) -> None:
+        """Add `messages` to the queue. If this fails, some of them may have been added."""
+        ...
+
+    async def receive(self, prefetch: int) -> Sequence[Message]:
+        """Wait for messages, and return 1 to `prefetch` of them. There is no timeout.
+
+        The broker may send up to `prefetch` more as soon as these are acknowledged.
+        """
+        ...
+
+    async def acknowledge(self) -> None:
+        """Tell the broker to delete all messages that `receive` and `pause` have returned."""
+        ...
+
+    async def pause(self) -> Sequence[Message]:
+        """Stop deliveries until the next `receive`, and return the messages that were already on the way."""
+        ...
+
+    async def release(self) -> None:
+        """Stop deliveries, and give all unacknowledged messages back to the broker. Never raises."""
+        ...
+
+    async def close(self) -> None:
+        """Release all resources. Idempotent."""
+        ...
