@@ -21,6 +21,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from typing import TypeVar
 
 __all__ = [
     "Goal",
@@ -36,6 +37,8 @@ __all__ = [
     "take_turns",
     "worker",
 ]
+
+S = TypeVar("S")
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +115,13 @@ def percentile(ordered: Sequence[float], percent: int) -> float:
 
 
 def take_turns(
-    candidates: Mapping[str, Callable[[], Sample]], *, rounds: int, warm_up: int = 1
-) -> dict[str, list[Sample]]:
+    candidates: Mapping[str, Callable[[], S]], *, rounds: int, warm_up: int = 1
+) -> dict[str, list[S]]:
     """Run every candidate once a round, in order; return the samples of each after `warm_up` rounds.
 
     A candidate of asyncio code is `lambda: runner.run(measure())` with one `asyncio.Runner` for all.
     """
-    samples: dict[str, list[Sample]] = {name: [] for name in candidates}
+    samples: dict[str, list[S]] = {name: [] for name in candidates}
     for turn in range(warm_up + rounds):
         for name, candidate in candidates.items():
             sample = candidate()

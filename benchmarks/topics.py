@@ -1,148 +1,137 @@
-"""Topics on NATS beside its own client: publishing, and handling, also with effects that happen once.
+"""Topics: from `publish` to the handler, next to frameworks and plain clients on the same servers.
 
     python -m benchmarks.topics [--quick] [--json]
 
-One real server, started by `coterie.testing.lab`, with everything synced. `nats-py` publishes to JetStream,
-and handles events with a pull consumer that fetches 100 and acknowledges each. `once` is a handler that adds
-to a strong map in a transaction: nothing that the plain client offers.
+COTERIE_BENCH_TOPICS chooses parts, separated by commas: sqlite, postgres, redis, nats, kafka, memory,
+rebalance. COTERIE_BENCH_PEERS=plain leaves out the frameworks, which are otherwise installed on first use.
+docs/benchmarks.md describes the method.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from tempfile import TemporaryDirectory
 
-from coterie import App, Transaction
-from coterie.testing import Cluster, lab
+import msgspec
 
-from ._harness import Row, Sample, compare, loop_factory, main, take_turns
+from coterie.testing import lab
+
+from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
+from ._topic_groups import CONSUMERS, rebalances
+from ._topic_peers import PEERS, install
+from ._topic_worker import ONCE, OURS
 
 __all__ = ["TITLE", "run"]
 
-TITLE = "Topics on NATS, one server, synced, events of a number"
-PARTITIONS = 4
-FETCH = 100
-
-app = App("bench")
-sums = app.map("sums", int)
-published = app.topic("published", int, key=str, partitions=PARTITIONS)
-handled = app.topic("handled", int, key=str, partitions=PARTITIONS)
-once = app.topic("once", int, key=str, partitions=PARTITIONS)
-seen: dict[str, int] = {"coterie": 0, "once": 0}
-progress = asyncio.Event()
+TITLE = "Topics: from publish to the handler, synced, events of 100 bytes"
+MANY = 512
 
 
-@handled.subscribe(group="bench")
-async def count(_event: int) -> None:
-    """Do nothing, at least once."""
-    seen["coterie"] += 1
-    progress.set()
-
-
-@once.subscribe(group="bench")
-async def add(event: int, txn: Transaction) -> None:
-    """Change a map, once."""
-    txn.put(sums, str(event % 1000), await txn.get(sums, str(event % 1000), 0) + 1)
-    seen["once"] += 1
-    progress.set()
-
-
-class Plain:
-    """nats-py with JetStream, as its documentation shows it."""
-
-    def __init__(self, jetstream: Any) -> None:
-        self._jetstream = jetstream
-
-    async def publish(self, event: int) -> None:
-        await self._jetstream.publish("plain", b"%d" % event)
-
-    async def handle(self, events: int) -> None:
-        consumer = await self._jetstream.pull_subscribe("plain", durable=f"bench-{time.monotonic_ns()}")
-        left = events
-        while left > 0:
-            for message in await consumer.fetch(min(FETCH, left), timeout=10):
-                await message.ack()
-                left -= 1
-
-
-@asynccontextmanager
-async def opened() -> AsyncGenerator[Plain, None]:
-    """Start a server, a node, and the plain client."""
-    import nats
-
-    async with lab.start("nats") as server:
-        client = await nats.connect(server.url.partition("?")[0])
-        jetstream = client.jetstream()
-        await jetstream.add_stream(name="plain", subjects=["plain"])
-        async with Cluster(app, nodes=1, engine=server.url, lease_s=10):
-            yield Plain(jetstream)
-        await client.close()
-
-
-async def publish(act: Callable[[int], Awaitable[object]], in_flight: int, seconds: float) -> Sample:
-    """Publish for so long; return events per second, and how long one takes."""
-    latencies_s: list[float] = []
-    began = time.perf_counter()
-
-    async def one() -> None:
-        while (begun := time.perf_counter()) < began + seconds:
-            await act(len(latencies_s))
-            latencies_s.append(time.perf_counter() - begun)
-
-    await asyncio.gather(*(one() for _ in range(in_flight)))
-    return Sample.of(len(latencies_s) / (time.perf_counter() - began), latencies_s)
-
-
-async def handle(plain: Plain, name: str, events: int) -> Sample:
-    """Publish events, and return how many a second are handled from then on."""
-    if name == "nats-py":
-        await asyncio.gather(*map(plain.publish, range(events)))
-        began = time.perf_counter()
-        await plain.handle(events)
+@contextmanager
+def served(engine: str) -> Iterator[str]:
+    """Run an engine, and yield its URL. `NAME` in it stands for the name of a candidate."""
+    if engine == "sqlite":
+        with TemporaryDirectory() as folder:
+            yield f"sqlite:///{folder}/NAME.db"
+        return
+    if engine == "kafka":
+        settings = {"offsets.topic.num.partitions": "1", "group.initial.rebalance.delay.ms": "0"}
+        cluster = lab.start(engine, members=3, settings=settings, timeout_s=300)
     else:
-        before, topic = seen[name], {"coterie": handled, "once": once}[name]
-        began = time.perf_counter()
-        await topic.publish_many(range(events))
-        while seen[name] < before + events:
-            progress.clear()
-            await progress.wait()
-    return Sample(events / (time.perf_counter() - began))
+        cluster = lab.start("valkey" if engine == "redis" else engine)
+    with asyncio.Runner() as runner:
+        runner.run(cluster.__aenter__())
+        try:
+            yield cluster.url
+        finally:
+            runner.run(cluster.__aexit__(None, None, None))
+
+
+def ask(process: subprocess.Popen[str], in_flight: int, seconds: float) -> tuple[Sample, Sample]:
+    """Let a candidate run; return its rate, and its processor time for each event."""
+    assert process.stdout
+    print(in_flight, seconds, file=process.stdin, flush=True)
+    return msgspec.json.decode(process.stdout.readline(), type=tuple[Sample, Sample])
+
+
+def speed(engine: str, *, quick: bool) -> list[Row]:
+    """Measure all candidates on one engine, with one event in flight and with many."""
+    plain, *frameworks = PEERS[engine]
+    if os.environ.get("COTERIE_BENCH_PEERS") == "plain":
+        frameworks = []
+    if frameworks:
+        install()
+    with ExitStack() as stack:
+        url = stack.enter_context(served(engine))
+        store = stack.enter_context(served("postgres")) if engine == "kafka" else ""
+        processes = {
+            name: stack.enter_context(
+                worker("_topic_worker", engine, name, url.replace("NAME", name.split()[0]), store)
+            )[0]
+            for name in (plain, *frameworks, *OURS)
+        }
+        many, one = (
+            take_turns(
+                {name: partial(ask, process, in_flight, seconds) for name, process in processes.items()},
+                rounds=1 if quick else 3,
+                warm_up=warm_up,
+            )
+            for in_flight, seconds, warm_up in ((MANY, 1.0, 1), (1, 0.4, 0))
+        )
+    always = [Goal("coterie", of=plain, at_least=0.8)]
+    under_load = [*always, Goal(ONCE, of="coterie", at_least=0.5)]
+    if "FastStream" in frameworks:
+        under_load.append(Goal("coterie", of="FastStream", at_least=5))
+    return [
+        *compare(f"{engine}: events", column(one, 0), goals=always),
+        *compare(f"{engine}: events", column(many, 0), in_flight=MANY, goals=under_load),
+        *compare(f"{engine}: client CPU", column(many, 1), in_flight=MANY, unit="µs"),
+    ]
+
+
+def column(found: dict[str, list[tuple[Sample, Sample]]], index: int) -> dict[str, list[Sample]]:
+    """Return the first or the second sample of each pair."""
+    return {name: [pair[index] for pair in pairs] for name, pairs in found.items()}
+
+
+def memory(*, quick: bool) -> list[Row]:
+    """Compare the memory of a node early in a long run with its peak afterwards."""
+    events = 200_000 if quick else 5_000_000
+    with worker("_topic_groups", str(events)) as (_, told):
+        early, later = ([Sample(float(each))] for each in told.split())
+    # A quick run ends while the caches of SQLite are still filling.
+    goals = [] if quick else [Goal("afterwards", of="first fifth", at_most=1.1)]
+    samples = {"first fifth": early, "afterwards": later}
+    return compare(f"sqlite: memory, {events:,} events", samples, unit="MiB", goals=goals)
+
+
+def rebalance(*, quick: bool) -> list[Row]:
+    """Measure how long partitions take to move, and whether the others pause meanwhile."""
+    with served("sqlite") as url, asyncio.Runner(loop_factory=loop_factory) as runner:
+        found = runner.run(rebalances(url, 1 if quick else 3))
+    moves, pauses = column(found, 0), column(found, 1)
+    del moves["no change"]
+    soon = [Goal(change, at_most=2) for change in moves]
+    steady = [Goal(change, of="no change", at_most=3) for change in moves]
+    return [
+        *compare(f"{CONSUMERS} consumers: rebalance", moves, unit="s", goals=soon),
+        *compare(f"{CONSUMERS} consumers: longest gap of the rest", pauses, unit="ms", goals=steady),
+    ]
 
 
 def run(quick: bool = False) -> list[Row]:
-    """Measure publishing with one and 64 in flight, and handling."""
-    rounds, seconds, events = (1, 1.0, 2000) if quick else (5, 1.0, 10_000)
-    rows: list[Row] = []
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        place = opened()
-        plain = runner.run(place.__aenter__())
-        acts: Mapping[str, Callable[[int], Awaitable[object]]] = {
-            "nats-py": plain.publish,
-            "coterie": published.publish,
-        }
-
-        def publishing(act: Callable[[int], Awaitable[object]], in_flight: int) -> Sample:
-            return runner.run(publish(act, in_flight, seconds))
-
-        def handling(name: str) -> Sample:
-            return runner.run(handle(plain, name, events))
-
-        try:
-            for in_flight in (1, 64):
-                samples = take_turns(
-                    {name: partial(publishing, act, in_flight) for name, act in acts.items()}, rounds=rounds
-                )
-                rows += compare("publish", samples, in_flight=in_flight)
-            names = ("nats-py", "coterie", "once")
-            samples = take_turns({name: partial(handling, name) for name in names}, rounds=rounds)
-            rows += compare("handle", samples, in_flight=FETCH)
-        finally:
-            runner.run(place.__aexit__(None, None, None))
-    return rows
+    """Measure the chosen parts."""
+    parts: dict[str, Callable[..., list[Row]]] = {engine: partial(speed, engine) for engine in PEERS}
+    parts |= {"memory": memory, "rebalance": rebalance}
+    chosen = os.environ.get("COTERIE_BENCH_TOPICS", ",".join(parts)).split(",")
+    if unknown := [name for name in chosen if name not in parts]:
+        raise SystemExit(f"COTERIE_BENCH_TOPICS: there is no {unknown[0]!r}; choose from {', '.join(parts)}")
+    return [row for name in chosen for row in parts[name](quick=quick)]
 
 
 if __name__ == "__main__":

@@ -1,0 +1,80 @@
+"""One candidate of the `topics` benchmark, in a process of its own.
+
+    python -m benchmarks._topic_worker ENGINE CANDIDATE URL [URL OF THE STORE]
+
+For each input line `IN_FLIGHT SECONDS`, it writes a line with what it measured. To profile Coterie:
+
+    echo 512 3 | pyinstrument -m benchmarks._topic_worker sqlite coterie sqlite:///bench.db
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import AsyncExitStack
+
+import msgspec
+
+from coterie import App, Transaction
+from coterie.node import Node, NodeConfig
+
+from ._harness import loop_factory
+from ._topic_load import PARTITIONS, Load, Order, Publish
+from ._topic_peers import FOLDER, PEERS
+
+__all__ = ["ONCE", "OURS"]
+
+ONCE = "effects once"
+OURS = ("coterie", ONCE)
+
+
+async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
+    """Start a node with the default settings. With `once`, its handler counts events in a strong map."""
+    app = App("once" if once else "bench")
+    orders = app.topic("orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
+    counts = app.map("counts", int)
+
+    async def handle(event: Order) -> None:
+        load.handled(event)
+
+    async def count(event: Order, txn: Transaction) -> None:
+        txn.put(counts, event.key, await txn.get(counts, event.key, 0) + 1)
+        load.handled(event)
+
+    async def committed() -> None:
+        while (total := sum([item.value async for item in counts.scan()])) != load.published:
+            assert total < load.published, "an event was counted twice"
+            await asyncio.sleep(0.005)
+
+    if once:
+        orders.subscribe(group="bench")(count)
+        load.settled = committed
+    else:
+        orders.subscribe(group="bench")(handle)
+    node = Node(app, NodeConfig(engine=store or load.url, log=load.url, http="off"))
+    await node.start()
+    load.stack.push_async_callback(node.close)
+    return orders.publish
+
+
+async def main(engine: str, name: str, url: str, store: str = "") -> None:
+    """Measure on request, until the input ends."""
+    async with AsyncExitStack() as stack:
+        if name in OURS:
+            load = Load(url, stack)
+            publish = await open_coterie(load, store, once=name == ONCE)
+        else:
+            sys.path.append(str(FOLDER))
+            load = Load(url.partition("?")[0], stack)
+            publish = await PEERS[engine][name](load)
+        line = "128 0.5"  # Opens the connections. The first answer says that the consumer is running.
+        while line:
+            in_flight, seconds = line.split()
+            measured = await load.measure(publish, int(in_flight), float(seconds))
+            print(msgspec.json.encode(measured).decode(), flush=True)
+            line = await asyncio.to_thread(sys.stdin.readline)
+
+
+if __name__ == "__main__":
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(main(*sys.argv[1:]))
