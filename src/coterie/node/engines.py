@@ -26,6 +26,7 @@ from ..ports import (
     Wire,
     mask_url,
 )
+from ..ports.external import ExternalTopic
 from ..runtime import Block, Declarations, NodeConfig, Ports
 from ..state import Database
 from ..topics import Topic
@@ -134,16 +135,16 @@ def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[o
     return opened
 
 
-def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, Log]:
-    """Return the logs of topics that belong to other programs. They connect when they are first used."""
-    opened: dict[object, Log] = {}
+def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, ExternalTopic]:
+    """Return the topics that belong to other programs. They connect when they are first used."""
+    opened: dict[object, ExternalTopic] = {}
     for topic in app.declared(Topic).values():
         if topic.at:
             engine = find_engine(topic.at)
             if not engine.open_topic:
                 raise Unsupported(f"{topic!r}: topics of others on {engine.name} cannot be read")
             opener: OpenTopic = load(engine, engine.open_topic)
-            opened[Log, topic] = opener(topic.at, entropy=entropy)
+            opened[ExternalTopic, topic] = opener(topic.at, entropy=entropy)
     return opened
 
 

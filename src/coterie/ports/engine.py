@@ -10,6 +10,7 @@ import msgspec
 
 from .clock import Clock
 from .entropy import Entropy
+from .external import ExternalTopic
 from .log import Log, LogGuarantees
 from .store import Store, StoreGuarantees
 from .wire import Wire, WireGuarantees
@@ -74,8 +75,8 @@ class OpenEngine(Protocol):
 class OpenTopic(Protocol):
     """The function that opens a topic which belongs to programs that know nothing of Coterie."""
 
-    def __call__(self, url: str, *, entropy: Entropy) -> Log:
-        """Return a `Log` with the one topic that `url` names. It connects when it is first used."""
+    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic:
+        """Return the topic that `url` names. It connects when it is first used."""
         ...
 
 

@@ -11,6 +11,7 @@ from ..ports.store import Entry
 from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime
 from ..telemetry import Counter, Family, gauge
 from .consumer import Consumer
+from .external import ExternalLog
 from .groups import Groups, Ownership, Unit, Worker
 from .handling import Handler
 from .keys import RELAY, Keys
@@ -58,6 +59,8 @@ class TopicBlock(Block):
         for topic in topics:
             publisher = Publisher(runtime, self._keys, topic)
             self._publishers[topic] = runtime.bindings[topic] = publisher
+            if isinstance(publisher.log, ExternalLog):
+                await publisher.log.open()
         if topics and runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             units = [
@@ -100,6 +103,8 @@ class TopicBlock(Block):
             await self._groups.close()
         for publisher in self._publishers.values():
             await publisher.close()
+            if isinstance(publisher.log, ExternalLog):
+                await publisher.log.close()
 
     def collect(self) -> Iterable[Family]:
         if self._groups is not None:

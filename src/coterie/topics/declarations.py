@@ -48,8 +48,9 @@ class TopicDeclarations(Declarations):
         Events with the same `key` are handled in the order in which they were published. Up to `partitions`
         nodes share the work of a group. That number cannot be changed later.
 
-        With `at`, the topic belongs to programs that know nothing of Coterie, such as the messages of a
-        subject: `nats://host:4222/shop.clicks`. Then events are JSON, unless `format` says otherwise.
+        With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
+        `nats://host:4222/shop.clicks`. Then its owner decides on partitions and retention, and events are
+        JSON unless `format` says otherwise.
         """
         subscribe = partial(self.declare, "subscription")
         partitions = partitions or (1 if at else 16)

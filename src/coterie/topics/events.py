@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from ..codec import record_decoder
+from ..ports.external import ESCAPE, as_bytes
 from ..ports.log import Record, Stored
 
 __all__ = [
@@ -28,6 +29,8 @@ NUMBER = "number"
 """The header with the place of an event among those that came through the outbox. It may be written twice."""
 ONLY = "only"
 """The header that names the one group that is to get an event again."""
+RESERVED = frozenset({NUMBER, ONLY})
+"""The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 
@@ -47,6 +50,14 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     attempt: int = 1
     """How often this node has tried to handle it, with this time."""
     headers: Mapping[str, str] = {}
+    """The headers as text. If a name is repeated, this has its last value."""
+    raw_headers: tuple[tuple[str, bytes], ...] = ()
+    """All headers in their order, as the bytes that were published."""
+
+    @property
+    def raw_key(self) -> bytes:
+        """The key as the bytes that were published."""
+        return as_bytes(self.key)
 
 
 read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in the outbox")
@@ -62,6 +73,16 @@ def header(record: Record, name: str) -> str:
     return next((text for each, text in record.headers if each == name), "") if record.headers else ""
 
 
+def escaped(name: str) -> str:
+    """Return the name under which a program's header is stored. It is never a reserved one."""
+    return ESCAPE + name if name in RESERVED else name
+
+
+def unescaped(name: str) -> str:
+    """Return the name that was given to `escaped`."""
+    return name.removeprefix(ESCAPE)
+
+
 def number_of(record: Record) -> int:
     """Return the place of an event among those that came through the outbox, or 0."""
     number = header(record, NUMBER)
@@ -71,6 +92,7 @@ def number_of(record: Record) -> int:
 def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
     """Return an event for its handler."""
     record = stored.record
+    headers = [(unescaped(name), text) for name, text in record.headers if name not in RESERVED]
     return Event(
         value=value,
         key=record.key,
@@ -79,5 +101,6 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
         partition=partition,
         offset=stored.offset,
         attempt=attempt,
-        headers={name: text for name, text in record.headers if name not in {NUMBER, ONLY}},
+        headers=dict(headers),
+        raw_headers=tuple([(name, as_bytes(text)) for name, text in headers]),
     )

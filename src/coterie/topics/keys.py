@@ -8,6 +8,7 @@ out/<topic>/<partition>/<time>/<id>     events that a commit has published, on t
 later/<topic>/<partition>/<time>/<id>   events that are to be published later
 relay/<topic>/<partition>               which of them are being written to the Log
 id/<topic>/<id>                         ids of events that were published before
+writer/<topic>                          what marks the headers of this app in an external topic
 """
 
 from __future__ import annotations
@@ -53,6 +54,10 @@ class Keys:
     def relay(self, topic: str, partition: int) -> str:
         """Return the key of what is being written to the Log."""
         return f"{self.all}relay/{topic}/{partition:04}"
+
+    def writer(self, topic: str) -> str:
+        """Return the key of the app's writer id for an external topic."""
+        return f"{self.all}writer/{topic}"
 
     def id(self, topic: str, id_: str) -> str:
         """Return the key that says that an event with this id was published."""

@@ -18,6 +18,7 @@ from ..ports.log import Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime, ask
 from .events import ID, Event, encode, event_of, number_of
+from .external import ExternalLog
 from .keys import RELAY, Keys
 from .positions import start_of
 from .progress import read_cursor
@@ -58,7 +59,7 @@ class Publisher:
     """Writes events to the partitions of a topic, and reads them."""
 
     def __init__(self, runtime: Runtime, keys: Keys, topic: Topic[Any]) -> None:
-        log = runtime.bindings.get((Log, topic), runtime.ports.log)
+        log = ExternalLog(runtime, keys, topic) if topic.at else runtime.ports.log
         assert log is not None  # noqa: S101 - the block has seen to it
         self.log: Log = log
         self.name: str = f"{runtime.app.name}.{topic.name}"
@@ -88,6 +89,8 @@ class Publisher:
 
     def partition_of(self, key: str) -> int:
         """Return the partition of a key; without one, any."""
+        if isinstance(self.log, ExternalLog):
+            return self.log.partition_of(key)
         count = self._topic.partitions
         return zlib.crc32(key.encode()) % count if key else self._entropy.randbelow(count)
 
@@ -194,7 +197,7 @@ class Publisher:
         try:
             while True:
                 partition, stored = await queue.get()
-                yield event_of(topic.decode(stored.record), topic.name, partition, stored)
+                yield event_of(await topic.decoded(stored.record), topic.name, partition, stored)
         finally:
             await following.stop()
 

@@ -98,7 +98,7 @@ class Relay:
                 await self._owner.commit(Commit((Put(self._relay, encode(following)),), plan.keys))
                 plan = following
                 continue
-            if now >= trim_at:
+            if now >= trim_at and not self._topic.at:
                 await self._trim(now - self._topic.retention_s)
                 trim_at = now + _TRIM_S
             await wait_at_most(self._told, max(0.0, min(_LOOK_S, next_due - self._clock.time())))

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from urllib.parse import urlsplit
 
-from ..codec import UNENCODABLE, Codec, codec_for
+from ..codec import UNENCODABLE, Codec, codec_for, type_name
 from ..context import current
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning
+from ..ports.external import TOMBSTONE, as_text
 from ..ports.log import Record
 from ..ports.store import Put
 from ..resilience import Retry
 from ..runtime import checked_name
 from ..state import StrongMap, Transaction
-from .events import Event
-from .formats import Format, Json, MessagePack
+from .events import Event, escaped
+from .formats import Format, Json, MessagePack, when_ready
 from .subscription import Start, Subscribing, Subscription
 
 if TYPE_CHECKING:
@@ -28,8 +30,11 @@ __all__ = ["Topic"]
 E = TypeVar("E")
 V = TypeVar("V")
 
+GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
+
 RETRY = Retry(attempts=5, base_s=0.1, longest_s=30.0)
 _MOST_BYTES = 900_000
+_MOST_HEADER_BYTES = 32_000
 _MOST_PARTITIONS = 1024
 _DEAD = "-dead"
 
@@ -64,7 +69,8 @@ class Topic(Generic[E]):
         self.retention_s: float = retention_s
         self.at: str = at
         """The URL of the topic, if it belongs to other programs."""
-        self.format: Format = format or (Json() if at else MessagePack())
+        url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
+        self.format: Format = unbound.bind(self.codec, url.scheme, url.path.strip("/") or name)
         self._key = key
         self._subscribe = subscribe
 
@@ -95,23 +101,38 @@ class Topic(Generic[E]):
         put, partition = publisher.stage(self.outgoing(event), after_s)
         return put, partial(publisher.wake, partition)
 
-    async def publish(self, event: E, *, id: str = "", after_s: float = 0.0) -> None:  # noqa: A002
+    async def publish(
+        self,
+        event: E,
+        *,
+        id: str = "",  # noqa: A002
+        after_s: float = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = (),
+    ) -> None:
         """Publish `event`. It is stored when this returns.
 
         If an event with the same `id` was published within the last day, this does nothing. With `after_s`,
         subscribers get it so many seconds later. If the outcome of an error is unknown, and you publish
         again without an `id`, subscribers may get the event twice.
+
+        `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
+        topic, the event `None` is a tombstone.
         """
-        await self.binding().publish(self, [self.outgoing(event)], id_=id, after_s=after_s)
+        outgoing = await when_ready(self.outgoing, event, key, headers)
+        await self.binding().publish(self, [outgoing], id_=id, after_s=after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
+        await self.format.prepare()
         await self.binding().publish(self, map(self.outgoing, events))
 
-    def outgoing(self, event: E) -> Record:
+    def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
         try:
-            value, headers = self.format.encode(self.codec, self.codec.validate(event))
+            checked = self.codec.validate(event)
+            tombstone = checked is None and self.at
+            value, own = (b"", dict([TOMBSTONE])) if tombstone else self.format.encode(self.codec, checked)
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
         if len(value) > _MOST_BYTES:
@@ -119,16 +140,29 @@ class Topic(Generic[E]):
                 f"an event of the topic {self.name!r} has {len(value)} bytes; the limit is {_MOST_BYTES}",
                 hint="put what is large elsewhere, and publish where it is",
             )
-        key = "" if self._key is None else self._key(event)
+        if key is None:
+            key = "" if self._key is None else self._key(event)
+        if isinstance(key, bytes):
+            key = as_text(key)
         if type(key) is not str or len(key) > 200:
             raise InvalidArgument(
                 f"the key of an event must be text of up to 200 characters, not {key!r:.60}"
             )
-        return Record(value, key, tuple(headers.items()))
+        return Record(value, key, _merged(own, headers) if headers else tuple(own.items()))
 
     def decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
+        if not record.value and TOMBSTONE in record.headers:
+            try:
+                return self.codec.validate(None)
+            except InvalidArgument:
+                hint = f"declare the topic with the type {type_name(self.type)} | None"
+                raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
         return self.format.decode(self.codec, record.value, dict(record.headers))
+
+    async def decoded(self, record: Record) -> E:
+        """Like `decode`, but wait for the schema of the record if the format has to look it up."""
+        return await when_ready(self.decode, record)
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
         """Yield events as they are published, without a group: everybody who reads gets all.
@@ -253,3 +287,16 @@ class Topic(Generic[E]):
         if found is None:
             raise NotRunning(f"the topic {self.name!r} is not declared by the app that runs here")
         return found
+
+
+def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str], ...]:
+    """Return the headers of the format and those of the publisher, which take precedence."""
+    pairs = []
+    for name, value in given.items() if isinstance(given, Mapping) else given:
+        if type(name) is not str or not isinstance(value, str | bytes):
+            raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
+        pairs.append((escaped(name), as_text(value) if isinstance(value, bytes) else value))
+    if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MOST_HEADER_BYTES:
+        raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MOST_HEADER_BYTES}")
+    names = {name for name, _ in pairs}
+    return (*(each for each in own.items() if each[0] not in names), *pairs)

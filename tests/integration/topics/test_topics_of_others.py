@@ -12,7 +12,7 @@ import nats
 import pytest
 
 from coterie import App, Transaction
-from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
+from coterie.errors import InvalidConfiguration, NotFound
 from coterie.testing import Cluster, lab
 from coterie.topics import CloudEvents, Raw
 
@@ -105,7 +105,7 @@ async def test_what_is_not_there_is_said(server: str) -> None:
     app.topic("clicks", Click, at=f"{server}/x", partitions=2)
     client = await nats.connect(server)
     await client.jetstream().add_stream(name="x", subjects=["x"])
-    with pytest.raises(InvalidArgument, match="2 partitions"):
+    with pytest.raises(InvalidConfiguration, match="2 partitions"):
         async with Cluster(app, nodes=1):
             pass
     await client.close()

@@ -1,4 +1,4 @@
-"""A subject of programs that know nothing of Coterie, as a `Log`: `nats://host:4222/shop.clicks`.
+"""A subject of programs that know nothing of Coterie, such as `nats://host:4222/shop.clicks`.
 
 Some stream must keep its messages. An offset is the sequence of a message in that stream.
 """
@@ -13,7 +13,7 @@ from urllib.parse import urlsplit, urlunsplit
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 
-from ...errors import Conflict, InvalidConfiguration, NotFound, Unsupported
+from ...errors import InvalidConfiguration, NotFound
 from ...ports.entropy import Entropy
 from ...ports.guarantees import Durability, Scope
 from ...ports.log import Bounds, LogGuarantees, Record, Segment, Stored, validate_limit, validate_records
@@ -30,7 +30,7 @@ _BATCH = 500
 
 
 class NatsSubject:
-    """`Log` with one topic in one partition. It is never trimmed or deleted by us."""
+    """`ExternalTopic` with one partition."""
 
     def __init__(self, config: NatsConfig, subject: str, entropy: Entropy) -> None:
         self.subject: str = subject
@@ -66,15 +66,14 @@ class NatsSubject:
                 self._stream = str(names[0])
         return self._stream
 
-    async def create(self, topic: str, partitions: int) -> None:
+    async def partitions(self) -> int:
         await self._open()
-        if partitions != 1:
-            raise Conflict(f"the subject {self.subject!r} has 1 partition, not {partitions}")
+        return 1
 
-    async def topics(self) -> dict[str, int]:
-        return {self.subject: 1}
+    def partition_of(self, key: str, partitions: int) -> int:
+        return 0
 
-    async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
+    async def append(self, partition: int, records: Sequence[Record]) -> int:
         validate_records(records, self._guarantees)
         await self._open()
         (record,) = records
@@ -84,7 +83,7 @@ class NatsSubject:
         except ApiError as error:
             raise self._jetstream.refusal(error) from error
 
-    async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
+    async def read(self, partition: int, offset: int, *, limit: int) -> Segment:
         validate_limit(limit)
         stream, found = await self._open(), []
         request = {"next_by_subj": self.subject, "batch": min(limit, _BATCH)}
@@ -103,7 +102,7 @@ class NatsSubject:
     async def _next(self, stream: str, offset: int) -> StoredMessage | None:
         return await self._jetstream.read(stream, {"seq": max(offset, 1), "next_by_subj": self.subject})
 
-    async def wait(self, topic: str, partition: int, offset: int) -> None:
+    async def wait(self, partition: int, offset: int) -> None:
         stream, arrived = await self._open(), asyncio.Event()
 
         async def arrive(_: Msg) -> None:
@@ -120,16 +119,10 @@ class NatsSubject:
             with suppress(NatsError, OSError):
                 await subscription.unsubscribe()
 
-    async def bounds(self, topic: str, partition: int) -> Bounds:
+    async def bounds(self, partition: int) -> Bounds:
         state = await self._jetstream.state(await self._open())
         end = int(state["last_seq"]) + 1
         return Bounds(int(state["first_seq"]) if state["messages"] else end, end)
-
-    async def trim(self, topic: str, partition: int, before: int) -> None:
-        """Nothing: whoever owns the stream says how long it keeps messages."""
-
-    async def delete(self, topic: str) -> None:
-        raise Unsupported(f"the subject {self.subject!r} belongs to others")
 
     async def close(self) -> None:
         if self._connected:
