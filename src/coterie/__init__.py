@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
     from .services import Replicated, idempotent, limit, policy, priority, quorum
     from .state import Database, Item, MapChange, StrongMap, Transaction
-    from .topics import Event, Topic
+    from .topics import Event, Sliding, Topic, Tumbling
     from .workflows import (
         Handle,
         Query,
@@ -67,7 +67,7 @@ else:
         **dict.fromkeys(("Hedge", "Policy", "Retry", "deadline", "idempotency_key"), "resilience"),
         **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
         **dict.fromkeys(("Database", "Item", "MapChange", "StrongMap", "Transaction"), "state"),
-        **dict.fromkeys(("Event", "Topic"), "topics"),
+        **dict.fromkeys(("Event", "Sliding", "Topic", "Tumbling"), "topics"),
         **dict.fromkeys(("Handle", "Signal", "Query", "Workflow"), "workflows"),
         **dict.fromkeys(("gather", "now", "patched", "sleep", "step", "step_key", "wait_for"), "workflows"),
     }
@@ -112,11 +112,13 @@ __all__ = [
     "Replicated",
     "Retry",
     "Signal",
+    "Sliding",
     "SqlConnection",
     "StrongMap",
     "Tick",
     "Topic",
     "Transaction",
+    "Tumbling",
     "Unavailable",
     "Workflow",
     "deadline",

@@ -48,6 +48,7 @@ def compare(old: App, new: App) -> list[Change]:
         _signals_and_queries,
         _queues,
         _topics,
+        _views,
         _locks,
         _errors,
     )
@@ -233,6 +234,22 @@ def _topics(old: App, new: App) -> Iterator[Change]:
     for name in old.subscriptions.keys() - new.subscriptions.keys():
         reason = "once the last old node has stopped, nobody handles its events"
         yield Change(Verdict.COMPATIBLE, f"the group {name!r}", reason)
+
+
+def _views(old: App, new: App) -> Iterator[Change]:
+    for name in old.views.keys() & new.views.keys():
+        before, after, what = old.views[name], new.views[name], f"the view {name!r}"
+        read, reads = ([each.topic.name for each in view.subscriptions] for view in (before, after))
+        was, now = (
+            each and (type(each), each.seconds) for each in (before.operator.window, after.operator.window)
+        )
+        if read != reads:
+            yield Change(Verdict.BREAKS, what, "it reads other topics: declare a new view next to it")
+        elif before.version != after.version:
+            reason = f"version {after.version} is rebuilt, from only those events that are still kept"
+            yield Change(Verdict.COMPATIBLE, what, reason)
+        elif was != now:
+            yield Change(Verdict.BREAKS, what, "its state is for another window: raise its version")
 
 
 def _locks(old: App, new: App) -> Iterator[Change]:

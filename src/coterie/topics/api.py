@@ -6,15 +6,23 @@ from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
 from .subscription import Subscription
 from .topic import Topic
+from .views import Join, Sliding, Source, Tumbling, View, ViewStatus, fold_over
 
 __all__ = [
     "CloudEvents",
     "Event",
     "Format",
+    "Join",
     "Json",
     "Raw",
+    "Sliding",
+    "Source",
     "Subscription",
     "Topic",
     "TopicBlock",
     "TopicDeclarations",
+    "Tumbling",
+    "View",
+    "ViewStatus",
+    "fold_over",
 ]

@@ -19,6 +19,7 @@ from .publishing import IDS_S, Publisher, relay_question
 from .relay import Relay
 from .subscription import Subscription
 from .topic import Topic
+from .views import View, coordinator_unit
 
 __all__ = ["TopicBlock"]
 
@@ -61,6 +62,9 @@ class TopicBlock(Block):
             self._publishers[topic] = runtime.bindings[topic] = publisher
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.open()
+        views = runtime.app.declared(View).values()
+        for view in views:
+            view.tables.bind(runtime)
         if topics and runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             units = [
@@ -72,6 +76,7 @@ class TopicBlock(Block):
                     Unit(each.name, each.topic.partitions, partial(self._consume, each))
                     for each in subscriptions
                 ),
+                *(coordinator_unit(runtime, view) for view in views),
             ]
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
             runtime.subscriptions = tuple(unit.name for unit in units)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -10,13 +10,19 @@ from .. import topics
 from ..runtime.declarations import Declarations
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
+    from ..state import StrongMap, Transaction
     from .formats import Format
     from .subscription import Subscription
     from .topic import Topic
+    from .views import Sliding, Tumbling, View
 
 __all__ = ["TopicDeclarations"]
 
 E = TypeVar("E")
+F = TypeVar("F")
+V = TypeVar("V")
 
 
 class TopicDeclarations(Declarations):
@@ -31,6 +37,11 @@ class TopicDeclarations(Declarations):
     def subscriptions(self) -> Mapping[str, Subscription[Any]]:
         """The handlers of events, by group and topic: `shipping/orders`."""
         return self.declared(topics.Subscription)
+
+    @property
+    def views(self) -> Mapping[str, View]:
+        """The views and joins, by name. A view has the name of its map."""
+        return self.declared(topics.View)
 
     def topic(
         self,
@@ -65,3 +76,63 @@ class TopicDeclarations(Declarations):
             format=format,
         )
         return self.declare("topic", topic)
+
+    def view(
+        self,
+        topic: Topic[E],
+        *,
+        into: StrongMap[V],
+        fold: Callable[[V, E], V],
+        initial: V,
+        key: Callable[[E], str] | None = None,
+        window: Tumbling | Sliding | None = None,
+        at: Callable[[E], datetime] | None = None,
+        then: Callable[[Transaction, str, V], Awaitable[None] | None] | None = None,
+        version: int = 1,
+    ) -> View:
+        """Keep the `fold` of each key's events in the map `into`. Each event counts exactly once.
+
+        `key` defaults to the topic's key. A `window` goes by the time that `at` returns, or else by the time
+        of publishing. `then(txn, key, value)` commits together with each new value; with a `Tumbling` window,
+        once when the window closes. An event that is late, or for which a function raises, is dead-lettered.
+
+        Raise `version` whenever the computation changes. The nodes then rebuild the view from the events that
+        the topic still keeps, and replace the map's values once they have caught up.
+
+        Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
+        `InvalidArgument` if `initial` is not of the map's type.
+        """
+        sources = [topics.Source(topic, key, at)]
+        operator = topics.fold_over(window)(sources, into, fold, into.encode(initial), then, window)
+        return self._declare_view(topics.View(into.name, operator, into, version))
+
+    def join(
+        self,
+        name: str,
+        left: Topic[E],
+        right: Topic[F],
+        *,
+        window: Sliding,
+        then: Callable[[Transaction, E, F], Awaitable[None] | None],
+        unmatched: Callable[[Transaction, E], Awaitable[None] | None] | None = None,
+        left_key: Callable[[E], str] | None = None,
+        right_key: Callable[[F], str] | None = None,
+        left_at: Callable[[E], datetime] | None = None,
+        right_at: Callable[[F], datetime] | None = None,
+        version: int = 1,
+    ) -> View:
+        """Call `then(txn, left, right)` for any two events with the same key less than a `window` apart.
+
+        `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
+        publish happens exactly once. Keys, times, `version` and errors are as for `view`.
+        """
+        sources = [topics.Source(left, left_key, left_at), topics.Source(right, right_key, right_at)]
+        return self._declare_view(
+            topics.View(name, topics.Join(sources, window, then, unmatched), None, version)
+        )
+
+    def _declare_view(self, view: View) -> View:
+        self.declare("view", view)
+        for subscription in view.subscriptions:
+            self.declare("subscription", subscription)
+        return view

@@ -83,6 +83,8 @@ class Handler:
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in events]
+            if gives == "events":
+                return [event_of(topic.decode(each.record), topic.name, partition, each) for each in events]
             value = topic.decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
             raise Undecodable(f"the event does not fit the type of {topic!r}: {error}") from error

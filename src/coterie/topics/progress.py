@@ -28,6 +28,11 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     number: int = 0
     """The greatest number from the outbox among the events before the position."""
 
+    @property
+    def committed(self) -> int:
+        """The oldest offset that is not done."""
+        return min(self.open, default=self.position)
+
 
 read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "how far a group has come")
 

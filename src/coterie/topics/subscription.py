@@ -48,7 +48,7 @@ class Subscription(Generic[E]):
         ordered: bool,
         concurrency: int,
         retry: Retry,
-        gives: Literal["value", "event", "batch"],
+        gives: Literal["value", "event", "batch", "events"],
         most: int = 1,
         within_s: float = 0.0,
     ) -> None:
@@ -75,7 +75,7 @@ class Subscription(Generic[E]):
         self.retry: Retry = retry
         self.dead_letter: Topic[E] | None = topic.dead_letters
         self.timeout_s: float = 300.0
-        self.gives: Literal["value", "event", "batch"] = gives
+        self.gives: Literal["value", "event", "batch", "events"] = gives
         self.most: int = most
         self.within_s: float = within_s
         self.handler: Callable[..., Awaitable[None]] = handler

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from urllib.parse import urlsplit
@@ -17,7 +16,6 @@ from ..ports.log import Record
 from ..ports.store import Put
 from ..resilience import Retry
 from ..runtime import checked_name
-from ..state import StrongMap, Transaction
 from .events import Event, escaped
 from .formats import Format, Json, MessagePack, when_ready
 from .subscription import Start, Subscribing, Subscription
@@ -28,7 +26,6 @@ if TYPE_CHECKING:
 __all__ = ["Topic"]
 
 E = TypeVar("E")
-V = TypeVar("V")
 
 GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 
@@ -71,6 +68,7 @@ class Topic(Generic[E]):
         """The URL of the topic, if it belongs to other programs."""
         url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
         self.format: Format = unbound.bind(self.codec, url.scheme, url.path.strip("/") or name)
+        self.has_keys: bool = key is not None or bool(at)
         self._key = key
         self._subscribe = subscribe
 
@@ -230,46 +228,6 @@ class Topic(Generic[E]):
             "Subscribing[Sequence[E]]",
             self._subscribing("batch", group=group, start=start, most=most, within_s=within_s, retry=retry),
         )
-
-    def into(
-        self,
-        mapping: StrongMap[V],
-        *,
-        fold: Callable[[V, E], V],
-        initial: V,
-        key: Callable[[E], str] | None = None,
-        window_s: float = 0.0,
-        at: Callable[[E], datetime] | None = None,
-        version: int = 1,
-    ) -> Subscription[E]:
-        """Keep a view of the events in `mapping`: for each key, the fold of all its events, each one once.
-
-            orders.into(spent, key=lambda order: order.customer, fold=lambda sum, order: sum + order.cents,
-                        initial=0)
-
-        With `window_s`, there is a value for each span of so many seconds: `ada/2026-12-01T12:00:00+00:00`.
-        It goes by the time that `at` finds in an event, or else by when the event was published. Events that
-        come late count in their own span, however old that is.
-
-        The key is that of the topic, unless another is given. A new `version` folds all events anew, into
-        what the map has then: so give it another map.
-        """
-        of = key or self._key
-        if of is None:
-            raise InvalidConfiguration(f"a view of {self!r} needs a key", hint="into(..., key=...)")
-
-        if not 0 <= window_s < float("inf"):
-            raise InvalidConfiguration(f"a window lasts for some seconds, not {window_s!r}")
-
-        async def update(event: Event[E], txn: Transaction) -> None:
-            place = of(event.value)
-            if window_s:
-                time = (event.time if at is None else at(event.value)).timestamp()
-                place += f"/{datetime.fromtimestamp(time // window_s * window_s, UTC).isoformat()}"
-            txn.put(mapping, place, fold(await txn.get(mapping, place, initial), event.value))
-
-        group = f"view-{mapping.name}" + (f"-{version}" if version > 1 else "")
-        return self.subscribe_events(group=group)(update)
 
     def _subscribing(self, gives: Any, **options: Any) -> Subscribing[E]:
         options = {"ordered": True, "concurrency": 1} | options

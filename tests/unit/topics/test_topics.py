@@ -29,7 +29,6 @@ alerts = app.topic("alerts", str, partitions=1)
 sold = app.map("sold", list[int])
 told = app.map("told", int)
 spent = app.map("spent", int)
-hourly = app.map("hourly", int)
 seen: list[Any] = []
 bad: set[int] = set()
 away: list[bool] = []
@@ -62,15 +61,7 @@ async def alarm(event: Event[str]) -> None:
     seen.append(("alarm", event.value, event.id))
 
 
-orders.into(spent, fold=lambda total, order: total + order.number, initial=0)
-orders.into(
-    hourly,
-    key=lambda _: "all",
-    fold=lambda count, _: count + 1,
-    initial=0,
-    window_s=3600,
-    at=lambda order: datetime(2026, 1, 1, order.number // 5, 30, tzinfo=UTC),
-)
+app.view(orders, into=spent, fold=lambda total, order: total + order.number, initial=0)
 
 
 @pytest.fixture
@@ -107,20 +98,12 @@ async def test_each_group_gets_each_event_in_the_order_of_its_key(cluster: Clust
             55,
         )
 
-    async def counted() -> bool:
-        found = [item async for item in hourly.scan()]
-        return sum(item.value for item in found) == 55 and (found[0].key, found[0].value) == (
-            "all/2026-01-01T00:00:00+00:00",
-            25,
-        )
-
     await until(met)
     assert [await sold.get(sku) for sku in skus] == [list(range(11))] * 5
     for sku in skus:
         assert [number for _, each, number in of("mail") if each == sku] == list(range(11))
         assert await told.get(sku) == 11
         assert await spent.get(sku) == 55
-    await until(counted)
     assert Counter(word for _, word, _ in of("alarm")) == Counter(
         f"{sku} {number}" for sku in skus for number in (4, 9)
     )
@@ -240,5 +223,3 @@ async def test_what_makes_no_sense_is_refused(cluster: Cluster) -> None:
         alerts.subscribe(group="alarm")(alarm.handler)
     with pytest.raises(InvalidConfiguration, match="1 to 1024 partitions"):
         app.topic("none", str, partitions=-1)
-    with pytest.raises(InvalidConfiguration, match="needs a key"):
-        alerts.into(told, fold=lambda n, _: n + 1, initial=0)

@@ -1,0 +1,21 @@
+"""The fraud example flags three orders within a minute, and no others."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
+
+import fraud
+
+
+async def test_only_eve_is_flagged(capsys: pytest.CaptureFixture[str]) -> None:
+    await fraud.demonstrate()
+    assert capsys.readouterr().out.splitlines() == [
+        "alert: eve placed 3 orders within a minute",
+        "ada spent 1200 cents",
+        "eve spent 1200 cents, flagged",
+    ]

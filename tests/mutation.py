@@ -1,0 +1,17 @@
+"""Makes a mutant by editing the source of a function. For universes, each of which has its own process."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from typing import Any
+
+
+def mutate(function: Any, old: str, new: str) -> None:
+    """Replace `old` by `new` in `function`. Raises `LookupError` unless it occurs there exactly once."""
+    source = textwrap.dedent(inspect.getsource(function))
+    if source.count(old) != 1:
+        raise LookupError(f"{old!r} occurs {source.count(old)} times in {function.__qualname__}")
+    defined: dict[str, Any] = {}
+    exec(source.replace(old, new), function.__globals__, defined)
+    function.__code__ = defined[function.__name__].__code__

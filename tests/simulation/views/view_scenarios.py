@@ -1,0 +1,205 @@
+"""Views, windows and a join under faults, while their version changes; and mutants of their safeguards.
+
+Each partition has one sender, whose events are at most `LATE_S` out of order. So no event is late, and what
+the views must compute follows from the events alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
+from functools import partial
+from itertools import count
+from typing import Any, NamedTuple, TypeVar
+
+from mutation import mutate
+
+from coterie import App, CoterieError, Sliding, Transaction, Tumbling
+from coterie.testing.simulation import World
+from coterie.testing.simulation.nodes import connected, run_node
+from coterie.testing.simulation.standin import StandIn
+from coterie.topics.views.coordinator import Coordinator
+from coterie.topics.views.view import View
+from coterie.topics.views.windows import Window
+
+T = TypeVar("T")
+
+NODES = ("a", "b")
+EVENTS = 20
+LATE_S, WINDOW_S, NEVER_S = 3, 6, 1e6
+END = 1000
+"""The time of each sender's last event, which closes the windows of all others."""
+
+
+class Sale(NamedTuple):
+    route: str
+    id: str
+    customer: str
+    second: int
+
+    def time(self) -> datetime:
+        return datetime.fromtimestamp(self.second, UTC)
+
+
+class Program:
+    """One version of the program. Each callback counts its calls in `calls`."""
+
+    def __init__(self, version: int) -> None:
+        self.app = app = App("views")
+        self.sales = app.topic("sales", Sale, key=lambda sale: sale.route, partitions=2)
+        self.refunds = app.topic("refunds", Sale, key=lambda sale: sale.route, partitions=1)
+        self.calls, self.totals, self.tumbling, self.sliding = (
+            app.map(name, int) for name in ("calls", "totals", "tumbling", "sliding")
+        )
+        self.window = Tumbling(WINDOW_S, late_s=LATE_S, idle_s=NEVER_S)
+        sliding = Sliding(WINDOW_S, late_s=LATE_S, idle_s=NEVER_S)
+
+        def customer(sale: Sale) -> str:
+            return sale.customer
+
+        # The thousands of a value are the version that has computed it.
+        view: Any = partial(
+            app.view,
+            self.sales,
+            key=customer,
+            fold=lambda n, _: n + 1,
+            initial=1000 * version,
+            version=version,
+        )
+        view(into=self.totals, then=lambda txn, key, n: self.note(txn, f"total {key} {n % 1000}"))
+        view(
+            into=self.tumbling,
+            window=self.window,
+            at=Sale.time,
+            then=lambda txn, key, n: self.note(txn, f"closed {key} {n % 1000}"),
+        )
+        view(into=self.sliding, window=sliding, at=Sale.time, key=lambda sale: f"{sale.customer}-{version}")
+        app.join(
+            "returns",
+            self.sales,
+            self.refunds,
+            window=sliding,
+            left_key=customer,
+            right_key=customer,
+            left_at=Sale.time,
+            right_at=Sale.time,
+            then=lambda txn, sale, refund: self.note(txn, f"pair {sale.id} {refund.id}"),
+            unmatched=lambda txn, sale: self.note(txn, f"alone {sale.id}"),
+            version=version,
+        )
+
+    async def note(self, txn: Transaction, call: str) -> None:
+        txn.put(self.calls, call, await txn.get(self.calls, call, 0) + 1)
+
+    async def send(self, name: str, partition: int, duration_s: float) -> list[Sale]:
+        topic = self.app.topics[name]
+        route = next(key for key in map(str, count()) if topic.binding().partition_of(key) == partition)
+        events = [(random.choice("xyz"), 2 * n + random.randint(0, LATE_S)) for n in range(EVENTS)]
+        sales = [
+            Sale(route, f"{name}{partition}.{n}", *each) for n, each in enumerate([*events, ("end", END)])
+        ]
+        for sale in sales:
+            await answer(partial(topic.publish, sale, id=sale.id))
+            await asyncio.sleep(random.choice((0, 2)) * duration_s / EVENTS)
+        return sales
+
+    async def read_totals(self) -> None:
+        """Check, until cancelled, that readers never see a total that is being rebuilt."""
+        seen = 0
+        while True:
+            total = await answer(lambda: self.totals.get("x", 0)) % 1000
+            assert total >= seen, f"a total fell from {seen} to {total}"
+            seen = total
+            await asyncio.sleep(0.5)
+
+    def expected(self, sales: list[Sale], refunds: list[Sale], version: int) -> dict[str, int]:
+        """Return what all maps must hold in the end, computed by brute force."""
+        totals = Counter(sale.customer for sale in sales)
+        windows = Counter(self.window.key(sale.customer, sale.time()) for sale in sales)
+        calls = [f"total {key} {n + 1}" for key, total in totals.items() for n in range(total)]
+        calls += [f"closed {key} {n}" for key, n in windows.items() if not key.startswith("end")]
+        for sale in sales:
+            near = [
+                r for r in refunds if r.customer == sale.customer and abs(r.second - sale.second) < WINDOW_S
+            ]
+            calls += [f"pair {sale.id} {refund.id}" for refund in near] or [f"alone {sale.id}"]
+        views = {"totals": totals, "tumbling": windows, "sliding": Counter({f"end-{version}": 2})}
+        results = {f"{name}: {key}": 1000 * version + n for name in views for key, n in views[name].items()}
+        return results | {f"calls: {call}": 1 for call in calls}
+
+    async def found(self) -> dict[str, int]:
+        maps = self.app.maps.items()
+        return {f"{name}: {item.key}": item.value for name, each in maps async for item in each.scan()}
+
+
+async def answer(ask: Callable[[], Awaitable[T]]) -> T:
+    while True:
+        with suppress(CoterieError):
+            return await ask()
+        await asyncio.sleep(0.5)
+
+
+async def _client(engine: StandIn, versions: tuple[int, ...], duration_s: float) -> None:
+    program = Program(versions[-1])
+    async with connected(engine, program.app), asyncio.TaskGroup() as tasks:
+        reading = tasks.create_task(program.read_totals())
+        senders = (("sales", 0), ("sales", 1), ("refunds", 0))
+        first, second, refunds = await asyncio.gather(*(program.send(*each, duration_s) for each in senders))
+        expected = program.expected(first + second, refunds, versions[-1])
+        for _ in range(20):
+            await asyncio.sleep(5)
+            found = await answer(program.found)
+            wrong = sorted(each for each in found.items() - expected.items() if each[0].startswith("calls"))
+            assert not wrong, f"these calls must not happen: {wrong}"
+            if found == expected:
+                break
+        assert found == expected, f"these differ: {sorted(found.items() ^ expected.items())}"
+        reading.cancel()
+
+
+def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Callable[[World], Any]:
+    """Return the scenario in which the nodes get these versions, one node after the other."""
+    if mutant:
+        mutate(*MUTANTS[mutant])
+
+    async def play(world: World) -> None:
+        engine, duration_s = StandIn(world), 16.0 * len(versions)
+        running = dict.fromkeys(NODES, versions[0])
+
+        async def node(name: str) -> None:
+            await run_node(engine, Program(running[name]).app)
+
+        await engine.start()
+        for name in NODES:
+            await world.start(name, node, name)
+        await world.start("client", _client, engine, versions, duration_s)
+        async with world.storm(duration_s, hosts=[*NODES, engine.name]) if faults else nullcontext():
+            await asyncio.sleep(14)
+            for version in versions[1:]:
+                overlap_s = random.choice((0, 12))  # Without one, the rebuild starts with no live version.
+                for name, pause_s in zip(NODES, (overlap_s, 16 - overlap_s), strict=True):
+                    running[name] = version
+                    world.kill(name)
+                    world.revive(name)
+                    await asyncio.sleep(pause_s)
+        for name in NODES:
+            world.revive(name)
+        await world.wait("client")
+        world.check_processes()
+
+    return play
+
+
+MUTANTS: dict[str, tuple[Any, str, str]] = {
+    "a standby runs callbacks": (View._apply, "if live:", "if True:"),
+    "a standby overtakes": (View._take_turn, "events[-1].offset < limit", "True"),
+    "the live version does not stop": (View._take_turn, "if control.successor:", "if False:"),
+    "a takeover before catching up": (Coordinator._switch_versions, "behind <= 0", "True"),
+    "old results stay": (Coordinator._switch_versions, "await self._replace_results()", "pass"),
+    "windows close in both versions": (Coordinator._fire, "if each > fired:", "if True:"),
+    "the fastest partition closes windows": (Window.watermark, "min(active)", "max(active)"),
+}
