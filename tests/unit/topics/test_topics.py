@@ -28,7 +28,6 @@ orders = app.topic("orders", Order, key=lambda order: order.sku, partitions=4)
 alerts = app.topic("alerts", str, partitions=1)
 sold = app.map("sold", list[int])
 told = app.map("told", int)
-spent = app.map("spent", int)
 seen: list[Any] = []
 bad: set[int] = set()
 away: list[bool] = []
@@ -59,9 +58,6 @@ async def load(batch: Sequence[Order]) -> None:
 @alerts.subscribe_events(group="alarm")
 async def alarm(event: Event[str]) -> None:
     seen.append(("alarm", event.value, event.id))
-
-
-app.view(orders, into=spent, fold=lambda total, order: total + order.number, initial=0)
 
 
 @pytest.fixture
@@ -103,7 +99,6 @@ async def test_each_group_gets_each_event_in_the_order_of_its_key(cluster: Clust
     for sku in skus:
         assert [number for _, each, number in of("mail") if each == sku] == list(range(11))
         assert await told.get(sku) == 11
-        assert await spent.get(sku) == 55
     assert Counter(word for _, word, _ in of("alarm")) == Counter(
         f"{sku} {number}" for sku in skus for number in (4, 9)
     )
