@@ -52,6 +52,7 @@ def _settings(_: click.Context, __: click.Parameter, pairs: tuple[str, ...]) -> 
         "coterie verify redis --faults failover --workload set      # loses what it had acknowledged",
         "coterie verify nats://127.0.0.1:4222 --workload log",
         "coterie verify postgres --workload workflows",
+        "coterie verify postgres+kafka --workload topics             # state on one, events on the other",
     ),
 )
 @click.argument("engine", metavar="ENGINE")
@@ -65,7 +66,7 @@ def _settings(_: click.Context, __: click.Parameter, pairs: tuple[str, ...]) -> 
     default=_WORKLOADS,
     show_default=True,
     metavar="NAME,...",
-    help="What clients do, all at once; also workflows, on nodes that get faults, too.",
+    help="What clients do, all at once; also workflows and topics, on nodes that get faults, too.",
 )
 @click.option(
     "--faults",

@@ -20,6 +20,7 @@ from .checkers.queues import check_queue
 from .checkers.register import check_map, check_register
 from .checkers.register_operations import DELETES, READS, SWAPS, WRITES
 from .checkers.sets import check_set
+from .checkers.topics import check_topic
 from .checkers.workflows import check_workflow
 from .evidence import Evidence
 from .operations import History, Operation
@@ -113,6 +114,12 @@ _ALL = (
         "each run completes or is undone, and does nothing twice: run, read",
         check_workflow,
         Evidence(_READ, frozenset({"run"})),
+    ),
+    Model(
+        "topic",
+        "a group handles each acknowledged event once and in order: publish, read, drain",
+        check_topic,
+        Evidence(frozenset({"read", "drain"}), frozenset({"publish"})),
     ),
 )
 

@@ -17,7 +17,7 @@ class VerifyConfig:
     """A run of `coterie verify`. Validated on construction, by `InvalidArgument`."""
 
     engine: str
-    """The name of an engine to start, or the URL of one that runs already."""
+    """The name of an engine to start, two such as `postgres+kafka`, or the URL of one that runs already."""
     members: int = 3
     workloads: tuple[str, ...] = DEFAULT_WORKLOADS
     """A workload that the engine does not support is left out."""

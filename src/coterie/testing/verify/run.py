@@ -122,14 +122,19 @@ class Run:
         self.terms = Terms.of(
             None if store is None else store.guarantees, None if log is None else log.guarantees
         )
-        missing = {} if log is not None else {"log": f"{self.system.name} has no log"}
+        missing = (
+            {} if log is not None else dict.fromkeys(("log", "topics"), f"{self.system.name} has no log")
+        )
         if store is None:
             missing |= dict.fromkeys(WORKLOADS.keys() - {"log"}, f"{self.system.name} keeps no state")
         elif target.trips is None:
             missing["workflows"] = f"{self.system.name} has no nodes"
+        if target.parcels is None:
+            missing.setdefault("topics", f"{self.system.name} has no nodes")
         chosen = [WORKLOADS[name] for name in config.workloads if name not in missing]
         if not chosen:
-            raise InvalidArgument("; ".join(missing.values()), hint="choose other workloads")
+            reasons = dict.fromkeys(missing[name] for name in config.workloads)
+            raise InvalidArgument("; ".join(reasons), hint="choose other workloads")
         self.left_out.update((name, why) for name, why in missing.items() if name in config.workloads)
         await target.prepare()
         self._begun_s = self._clock.monotonic()

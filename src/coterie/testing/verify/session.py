@@ -42,7 +42,9 @@ class Session:
                         outcome=Outcome.NOT_APPLIED,
                     ) from None
                 engine = self._engine
-                self._target = Target(engine.store, engine.log, self._prefix, self._system.trips)
+                self._target = Target(
+                    engine.store, engine.log, self._prefix, self._system.trips, self._system.parcels
+                )
             return self._target
 
     async def close(self) -> None:

@@ -12,6 +12,7 @@ from ...errors import Conflict, CoterieError, Outcome, Unavailable
 from ...ports import Log, Store
 from ...ports.log import Record
 from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put
+from .parcels import Parcels
 from .trips import Trips
 
 __all__ = ["ACCOUNTS", "OPENING", "PARTITIONS", "Lock", "MicroOperation", "Target"]
@@ -46,11 +47,19 @@ class Target:
     repeats what may have been applied.
     """
 
-    def __init__(self, store: Store | None, log: Log | None, prefix: str, trips: Trips | None = None) -> None:
+    def __init__(
+        self,
+        store: Store | None,
+        log: Log | None,
+        prefix: str,
+        trips: Trips | None = None,
+        parcels: Parcels | None = None,
+    ) -> None:
         self.keeps_state: bool = store is not None
         self._store = store
         self.log = log
         self.trips = trips
+        self.parcels = parcels
         self._prefix = prefix
 
     def _key(self, kind: str, key: str) -> str:

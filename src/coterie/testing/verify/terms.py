@@ -51,7 +51,8 @@ class Terms:
 
     def why_not_durable(self, workload: str, faults: Collection[str]) -> str:
         """Return which of `faults` may lose writes; empty if none may."""
-        durability = self.log_durability if workload == "log" else self.store_durability
+        log, store = self.log_durability, self.store_durability
+        durability = {"log": log, "topics": min(log, store)}.get(workload, store)
         for fault in sorted(faults):
             needed = _NEEDED.get(fault, Durability.NONE)
             if durability < needed:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from ....engines import find_engine, keeps_state, load
+from ....engines import find_engine, keeps_events, keeps_state, load
 from ....errors import InvalidArgument
 from ..config import VerifyConfig
 from .laboratory import LabSystem
 from .nodes import NodeSystem
+from .pair import PairSystem
 from .running import RunningSystem
 from .system import System
 
@@ -19,13 +20,26 @@ def system_for(config: VerifyConfig) -> System:
     Raises `InvalidConfiguration` for an engine that there is not, `InvalidArgument` for settings of one that
     runs already, `LabError` for a program that is not installed.
     """
-    engine = _engine_for(config)
-    nodes = "workflows" in config.workloads and keeps_state(find_engine(config.engine))
-    return NodeSystem(engine) if nodes else engine
+    names = [config.engine] if ":" in config.engine else config.engine.split("+")
+    state, events = keeps_state(find_engine(names[0])), keeps_events(find_engine(names[-1]))
+    if len(names) == 1:
+        system = _engine_for(config.engine, config)
+    elif len(names) > 2 or not state or not events:
+        raise InvalidArgument(
+            f"{config.engine!r} is not an engine for state followed by one for events",
+            hint="for instance postgres+kafka",
+        )
+    elif config.settings:
+        raise InvalidArgument("settings are for one engine, and there are two", hint="verify each by itself")
+    else:
+        system = PairSystem(*(_engine_for(name, config) for name in names))
+    topics = events and "topics" in config.workloads
+    return (
+        NodeSystem(system, topics=topics) if state and (topics or "workflows" in config.workloads) else system
+    )
 
 
-def _engine_for(config: VerifyConfig) -> System:
-    name = config.engine
+def _engine_for(name: str, config: VerifyConfig) -> System:
     engine = find_engine(name)
     if engine.system:
         system: System = load(engine, engine.system)(name, members=config.members, settings=config.settings)

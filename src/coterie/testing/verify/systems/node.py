@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ....app import App
 from ...lab.linux import die_with_parent
+from ..parcels import Parcels
 from ..trips import Trips
 
 __all__ = ["app"]
@@ -17,3 +18,5 @@ __all__ = ["app"]
 if "VERIFY_PARENT" in os.environ:  # Else it is only imported.
     die_with_parent(int(os.environ["VERIFY_PARENT"]))
 app: App = Trips(os.environ.get("VERIFY_APP", "trips"), Path(os.environ.get("VERIFY_BANK", "."))).app
+if os.environ.get("VERIFY_TOPICS"):
+    Parcels(app)

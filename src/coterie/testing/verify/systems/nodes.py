@@ -11,10 +11,12 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from ....app import App
 from ....engines.system import SystemEntropy
 from ....errors import CoterieError, Unavailable
 from ....ports import Engine
 from ....runtime import NodeConfig
+from ..parcels import Parcels
 from ..target import Target
 from ..trips import Trips
 from .system import System
@@ -31,12 +33,15 @@ _STOP_S = 15.0
 class NodeSystem(System):
     """The system `base`, and three processes of `coterie run` on it, which are its last members.
 
-    `program` is what they run: the app of `Trips`.
+    `program` is what they run: the app of `Trips`, to which `topics` adds `Parcels`.
     """
 
-    def __init__(self, base: System, *, program: str = "coterie.testing.verify.systems.node:app") -> None:
+    def __init__(
+        self, base: System, *, program: str = "coterie.testing.verify.systems.node:app", topics: bool = False
+    ) -> None:
         self._base = base
         self._program = program
+        self._topics = topics
         self.name: str = base.name
         self.settings: Mapping[str, str] = base.settings
         self.size: int = base.size + _NODES
@@ -54,33 +59,39 @@ class NodeSystem(System):
             self.origin: str = f"{base.origin}; the last {_NODES} members are nodes".removeprefix("; ")
             url, folder = base.url(), Path(stack.enter_context(TemporaryDirectory(prefix="coterie-verify-")))
             self.trips: Trips | None = Trips(f"verify-{SystemEntropy().identifier()}", folder)
-            name = self.trips.app.name
+            self.parcels: Parcels | None = Parcels(self.trips.app) if self._topics else None
             if self.lasting:
-                stack.push_async_callback(self._clear, name)
+                stack.push_async_callback(self._clear, self.trips.app)
             environment = {
                 **{key: value for key, value in os.environ.items() if not key.startswith("COTERIE_")},
                 "COTERIE_ENGINE": url,
+                "COTERIE_LOG": base.log_url(),
                 "COTERIE_HTTP": "off",
                 "COTERIE_LEASE_S": str(_LEASE_S),
                 "VERIFY_PARENT": str(os.getpid()),
-                "VERIFY_APP": name,
+                "VERIFY_APP": self.trips.app.name,
+                "VERIFY_TOPICS": "yes" if self._topics else "",
                 "VERIFY_BANK": str(folder),
             }
             self._nodes = [_Node(self._program, environment) for _ in range(_NODES)]
             for node in self._nodes:
                 stack.push_async_callback(node.kill)
             await asyncio.gather(*(node.start() for node in self._nodes))
-            config = NodeConfig(engine=url, http="off", lease_s=_LEASE_S)
+            config = NodeConfig(engine=url, log=base.log_url(), http="off", lease_s=_LEASE_S)
             await stack.enter_async_context(self.trips.app.connect(config=config))
             self._resources = stack.pop_all()
 
-    async def _clear(self, app: str) -> None:
+    async def _clear(self, app: App) -> None:
         """Delete what the nodes wrote. If the engine is gone, the report says so already."""
         with suppress(CoterieError):
             engine = await self._base.open(0)
             try:
                 if engine.store is not None:
-                    await Target(engine.store, None, app).clear()
+                    await Target(engine.store, None, app.name).clear()
+                if engine.log is not None:
+                    for topic in app.topics.values():
+                        for each in (topic, topic.dead_letters):
+                            await engine.log.delete(f"{app.name}.{each.name}")
             finally:
                 await engine.close()
 

@@ -9,6 +9,7 @@ from typing import Self
 
 from ....errors import Outcome, Unavailable
 from ....ports import Engine
+from ..parcels import Parcels
 from ..trips import Trips
 
 __all__ = ["System"]
@@ -36,6 +37,8 @@ class System(abc.ABC):
     """Whether the system outlives the run, so that the run must delete what it wrote."""
     trips: Trips | None = None
     """The program whose nodes run on the system, if there are any."""
+    parcels: Parcels | None = None
+    """The topics of that program, if it has any."""
 
     async def __aenter__(self) -> Self:
         await self.set_up()
@@ -61,6 +64,10 @@ class System(abc.ABC):
     def url(self) -> str:
         """Return where the nodes of a program open the system. Raises `Unavailable` if they cannot."""
         raise self._impossible()
+
+    def log_url(self) -> str:
+        """Return where the nodes keep events, if not at `url`."""
+        return ""
 
     async def leader(self) -> int:
         """Return the member that leads, or writes. Waits a moment for one."""

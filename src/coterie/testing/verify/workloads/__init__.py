@@ -12,13 +12,16 @@ from .locks import LOCK
 from .logs import LOG
 from .register import REGISTER
 from .sets import SET
+from .topics import TOPICS
 from .workflows import WORKFLOWS
 
 __all__ = ["DEFAULT_WORKLOADS", "WORKLOADS"]
 
 WORKLOADS: Mapping[str, Workload] = MappingProxyType(
-    {workload.name: workload for workload in (REGISTER, SET, LOG, LOCK, BANK, APPEND, WORKFLOWS)}
+    {workload.name: workload for workload in (REGISTER, SET, LOG, LOCK, BANK, APPEND, WORKFLOWS, TOPICS)}
 )
 """All of them, in the order in which they are shown."""
-DEFAULT_WORKLOADS: tuple[str, ...] = tuple(name for name in WORKLOADS if name != WORKFLOWS.name)
+DEFAULT_WORKLOADS: tuple[str, ...] = tuple(
+    name for name in WORKLOADS if name not in {WORKFLOWS.name, TOPICS.name}
+)
 """Those that only need the engine, and no nodes."""
