@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import msgspec
@@ -16,33 +16,42 @@ T = TypeVar("T")
 
 _PREFIX = "_node."
 """No service has a name that begins so."""
-_NOTHING = msgspec.msgpack.encode(None)
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Control:
-    """What a node answers to other nodes, by question. An answer is made at once and of plain values."""
+    """What a node answers to other nodes, by question. Questions and answers are made of plain values."""
 
     def __init__(self) -> None:
-        self._answers: dict[str, Callable[[], Any]] = {}
+        self._answers: dict[str, tuple[Any, Callable[[Any], Awaitable[Any]]]] = {}
 
     def answer(self, question: str, function: Callable[[], Any]) -> None:
-        """Answer `question` by calling `function` each time."""
-        self._answers[_PREFIX + question] = function
+        """Answer `question` at once, by calling `function` each time."""
 
-    def reply(self, target: str) -> bytes | None:
+        async def answer(_body: object) -> Any:
+            return function()
+
+        self.serve(question, object, answer)
+
+    def serve(self, question: str, tp: type[T], function: Callable[[T], Awaitable[Any]]) -> None:
+        """Answer `question`, whose body is a `tp`, by awaiting `function` each time."""
+        self._answers[_PREFIX + question] = tp, function
+
+    async def reply(self, target: str, body: bytes) -> bytes | None:
         """Return the answer to a request for `target`, or None if that is no question known here."""
-        function = self._answers.get(target)
-        return None if function is None else _encode(function())
+        if target not in self._answers:
+            return None
+        tp, function = self._answers[target]
+        return _encode(await function(msgspec.msgpack.decode(body, type=tp) if body else None))
 
 
-async def ask(channel: Channel, question: str, tp: type[T], *, timeout_s: float) -> T:
+async def ask(channel: Channel, question: str, tp: type[T], *, timeout_s: float, body: object = None) -> T:
     """Ask the node at the other end of `channel`, and return its answer as a `tp`.
 
     Raises `Unavailable` or `DeadlineExceeded` when it does not answer, or not to this question.
     """
     try:
-        reply = await channel.request(_PREFIX + question, _NOTHING, timeout_s=timeout_s)
+        reply = await channel.request(_PREFIX + question, _encode(body), timeout_s=timeout_s)
         return msgspec.msgpack.decode(reply, type=tp)
     except (Failure, msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Unavailable(f"{channel.address} gave no answer to {question!r}: {error}") from error

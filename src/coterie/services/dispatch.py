@@ -309,7 +309,7 @@ class Dispatcher:
     def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
         accepted = self._unary.get(request.target) or self._resolve(request.target, streaming=False)
         if accepted is None:
-            return self._answer_control(request.target)
+            return self._answer_control(request.target, request.body)
         hosted, decode = accepted
         try:
             arguments = decode(request.body)
@@ -318,8 +318,8 @@ class Dispatcher:
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
         return self.run(hosted, arguments, here, hosted.encode)
 
-    async def _answer_control(self, target: str) -> bytes:
-        answer = self._control.reply(target)
+    async def _answer_control(self, target: str, body: bytes) -> bytes:
+        answer = await self._control.reply(target, body)
         if answer is None:
             raise self._unknown(target, streaming=False)
         return answer

@@ -2,21 +2,25 @@
 
 from .block import StateBlock
 from .declarations import StateDeclarations
+from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
 from .maps import Item, MapBinding, MapChange, StrongMap
 from .transactions import Scanning, Transaction, Transactional, TransactionBinding, scans
 from .two_phase import Database
 
 __all__ = [
     "Database",
+    "GroupMember",
     "Item",
     "MapBinding",
     "MapChange",
+    "NeedsOwnCommit",
     "Scanning",
     "StateBlock",
     "StateDeclarations",
     "StrongMap",
     "Transaction",
     "TransactionBinding",
+    "TransactionGroup",
     "Transactional",
     "scans",
 ]

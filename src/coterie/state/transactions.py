@@ -117,7 +117,7 @@ class Transaction:
         if stored in self._deletes:
             return default
         if stored not in self._reads:
-            read = await _unapplied(self._store.get(stored))
+            read = await self._read(stored)
             # Of several concurrent reads of a key the first counts: the commit checks one version.
             self._reads.setdefault(stored, read)
         entry = self._reads[stored]
@@ -129,6 +129,7 @@ class Transaction:
         The commit fails if one of them changes before then, and also if an entry is added among them: so it
         is safe to take the first of a waiting list. Entries that the transaction has put have the version 0.
         """
+        self._check_own_commit()
         binding, start = mapping.locate_prefix(prefix)
         self._check(mapping, binding)
         # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
@@ -191,7 +192,7 @@ class Transaction:
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""
-        self._check_open()
+        self._check_own_commit()
         self._fences.append(fence)
 
     async def connection(self, database: Database) -> SqlConnection:
@@ -200,7 +201,7 @@ class Transaction:
         Either both commit, or neither. So leave the end of that transaction to Coterie. If this one has to
         run again, the other one is rolled back before.
         """
-        self._check_open()
+        self._check_own_commit()
         if self._coordinator is None:
             raise InvalidArgument(f"{database!r} is not declared by the app that runs here")
         if database.name not in self._branches:
@@ -219,6 +220,13 @@ class Transaction:
     def writes(self) -> Set[str]:
         """The keys in the Store that it writes or deletes."""
         return self._puts.keys() | self._deletes
+
+    def _read(self, stored: str) -> Awaitable[Entry | None]:
+        return _unapplied(self._store.get(stored))
+
+    def _check_own_commit(self) -> None:
+        """Raise unless this transaction is open, and does not share its commit with others."""
+        self._check_open()
 
     def _check_open(self) -> None:
         if self._ended:
@@ -240,7 +248,7 @@ class Transaction:
     async def _keep_unknown_fields(self) -> None:
         for stored, (mapping, value) in self._unread.items():
             if stored not in self._reads:
-                entry = self._reads[stored] = await _unapplied(self._store.get(stored))
+                entry = self._reads[stored] = await self._read(stored)
                 self._puts[stored] = mapping.encode(value, entry)
 
     def _checks(self) -> tuple[Check, ...]:
@@ -255,20 +263,20 @@ class Transaction:
             write = partial(self._write, step, result)
             await self._coordinator.commit(name, self._branches, unchanged, write)
 
-    async def _write(self, step: Step | None, result: bytes, decision: Decision | None) -> None:
-        """Commit to the Store, and by that decide what becomes of the other databases."""
+    async def _write(self, step: Step | None, result: bytes, decision: Decision | None) -> int:
+        """Commit to the Store, which decides what becomes of the other databases; return the revision."""
         puts, checks = tuple(Put(key, value) for key, value in self._puts.items()), self._checks()
         if decision is not None:
             puts, checks = (*puts, decision.put), (*checks, decision.check)
         puts = (*puts, *(put for put, _ in self._events))
         if not puts and not self._deletes and not self._fences and len(self._reads) < 2 and step is None:
-            return  # A single linearizable read needs no check: it was true when it was made.
+            return 0  # A single linearizable read needs no check: it was true when it was made.
         commit = Commit(puts, tuple(sorted(self._deletes)), checks, ranges=tuple(self._ranges))
         if step is not None:
             commit = await step.add_to(commit, result, "" if decision is None else decision.id)
             self._fences.append(step.owner)
         committing = commit_fenced(self._store, commit, all_of(self._fences))
-        await (committing if commit.puts or commit.deletes else _unapplied(committing))
+        return await (committing if commit.puts or commit.deletes else _unapplied(committing))
 
     async def _close(self) -> None:
         """Roll back what has not committed in other databases."""

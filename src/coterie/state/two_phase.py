@@ -93,7 +93,7 @@ class Decision(msgspec.Struct, frozen=True):
     check: Check
 
 
-Write: TypeAlias = Callable[[Decision | None], Awaitable[None]]
+Write: TypeAlias = Callable[[Decision | None], Awaitable[object]]
 """Makes the app's own commit, which decides a transaction; None if there is nothing to decide."""
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -4,7 +4,7 @@ from .block import TopicBlock
 from .declarations import TopicDeclarations
 from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
-from .subscription import Subscription
+from .subscription import Options, Subscription
 from .topic import Topic
 from .views import Join, Sliding, Source, Tumbling, View, ViewStatus, fold_over
 
@@ -14,6 +14,7 @@ __all__ = [
     "Format",
     "Join",
     "Json",
+    "Options",
     "Raw",
     "Sliding",
     "Source",

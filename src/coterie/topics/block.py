@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ..errors import Unsupported
+from ..background import Background
+from ..errors import Unavailable, Unsupported
 from ..ports.store import Entry
-from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime
+from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
 from ..telemetry import Counter, Family, gauge
 from .consumer import Consumer
+from .delegation import assist
 from .external import ExternalLog
-from .groups import Groups, Ownership, Unit, Worker
+from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import RELAY, Keys
-from .publishing import IDS_S, Publisher, relay_question
-from .relay import Relay
+from .publishing import IDS_S, Publisher
+from .relay import Relay, sweep
 from .subscription import Subscription
 from .topic import Topic
 from .views import View, coordinator_unit
 
 __all__ = ["TopicBlock"]
+
+_SAVE_S = 1.0
+"""The part of a shutdown that is kept for saving the cursors."""
 
 
 class TopicBlock(Block):
@@ -34,6 +41,7 @@ class TopicBlock(Block):
         self._keys = Keys(runtime.app.name)
         self._publishers: dict[Topic[Any], Publisher] = {}
         self._groups: Groups | None = None
+        self._background = Background(runtime.ports.entropy.random)
         self._events = Counter(
             "coterie_events_total",
             "Events by group and topic: handled, failed, dead, lost.",
@@ -73,37 +81,62 @@ class TopicBlock(Block):
                     for each in topics
                 ),
                 *(
-                    Unit(each.name, each.topic.partitions, partial(self._consume, each))
+                    Unit(each.name, each.topic.partitions, partial(self._consume, each), each.handover_s)
                     for each in subscriptions
                 ),
                 *(coordinator_unit(runtime, view) for view in views),
             ]
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
             runtime.subscriptions = tuple(unit.name for unit in units)
+            for subscription in subscriptions:
+                if subscription.delegates:
+                    assist(runtime, self._keys, Handler(runtime, subscription, self._events))
+        elif topics:
+            await self._compare_partitions()
+
+    async def _compare_partitions(self) -> None:
+        """Tell the publishers of a caller how many partitions the nodes use."""
+        prefix = f"{self._keys.plans}{RELAY}/"
+        with suppress(Unavailable):  # The caller may never publish.
+            plans = {entry.key: entry.value for entry in await read_all(self.runtime.ports.store, prefix)}
+            for topic, publisher in self._publishers.items():
+                if plan := plans.get(prefix + topic.name):
+                    publisher.expect(len(read_plan(plan)))
 
     def _relay(self, topic: Topic[Any], owner: Ownership) -> Worker:
-        relay = Relay(owner, topic, self._publishers[topic])
-        self.runtime.control.answer(relay_question(topic.name, owner.partition), relay.wake)
-        return relay
+        return Relay(owner, topic, self._publishers[topic])
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
         handler = Handler(self.runtime, subscription, self._events)
         return Consumer(owner, handler, self._publishers[subscription.topic])
 
+    async def prepare(self) -> None:
+        # Before the node joins: one that cannot start must not be given partitions.
+        for publisher in self._publishers.values():
+            await publisher.create()
+
     async def run(self) -> None:
         if self._groups is not None:
-            for publisher in self._publishers.values():
-                await publisher.create()
             await self._groups.start()
+            outboxes = {topic.name: publisher.outbox for topic, publisher in self._publishers.items()}
+            self._background.run("sweeping the outboxes", partial(sweep, self.runtime, self._keys, outboxes))
+
+    async def retire(self) -> None:
+        if self._groups is not None:  # Its handlers get the time of the drain, not that of a handover.
+            self._groups.leaving = True
 
     async def drain(self, timeout_s: float) -> None:
         if self._groups is not None:
-            await self._groups.retire(timeout_s)
+            await self._groups.retire(max(timeout_s / 2, timeout_s - _SAVE_S))
 
     async def leave(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_SAVE_S):
+                await self.drain(0.0)  # Even without a drain, what was done must not be delivered again.
         await self.close()
 
     async def close(self) -> None:
+        await self._background.stop()
         if self._groups is not None:
             await self._groups.close()
         for publisher in self._publishers.values():

@@ -1,315 +1,391 @@
-"""`Consumer`: lets a group handle the events of one partition, and writes down how far it has come."""
+"""`Consumer`: runs a group's handler for the events of one partition.
+
+A `Fetcher` fills the lanes of `Progress`. Workers take ready lanes and call the handler, and a `Checkpoint`
+saves what is done. A worker handles one event after the other, so a quick handler costs no task and no timer.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from typing import Any, NoReturn
 
-from ..background import backoff_s, cancel_and_wait
-from ..errors import DeadlineExceeded, Fenced, Overloaded, Unavailable
-from ..ports import Store
+import msgspec
+
+from ..background import Background
+from ..errors import Fenced, Unavailable
 from ..ports.log import Stored
-from ..ports.store import Commit, Put
-from ..runtime import Execution, Journal, Record, Step
-from .events import ONLY, encode, header, number_of
-from .groups import Replaced
-from .handling import Handler
-from .positions import start_of
-from .progress import Cursor, Item, Progress, covered, read_cursor
-from .restored import forget_lost, offsets_of
-from .subscription import Subscription
-
-if TYPE_CHECKING:
-    from .groups import Ownership
-    from .publishing import Publisher
+from .checkpoints import Checkpoint, execution_of, outage_pause_s
+from .delegation import delegate
+from .fetching import Fetcher
+from .groups import Ownership, Replaced
+from .handling import OUTAGES, Handler
+from .progress import Lane, Progress
+from .publishing import Publisher
+from .sharing import Rerun, SharedCommits
 
 __all__ = ["Consumer"]
 
 _log = logging.getLogger("coterie.topics")
 
-_PASSING = (DeadlineExceeded, Overloaded, Unavailable)
-"""Errors that say nothing of the event: it is tried again without bound."""
-_LONGEST_PAUSE_S = 5.0
-_MOST_HELD = 1000
-"""How many events are in memory with their values."""
-_MOST_OPEN = 4000
-"""So many events may be read and not done: then the group stops in this partition until one is."""
-_SAVE_S = 1.0
-_MOST_RECORDS = 64
-"""After so many handled events, or that time, the cursor is written."""
-_MOST_ERROR = 2000
-
-
-async def _no_lease() -> int:
-    return 0
+_TICK_S = 1.0
+"""While events are open, the cursor is saved and the handlers' time is checked so often."""
+_MAX_RECORDS = 250
+"""With so many new records in the journal, the cursor is saved early."""
+_TURN_S = 0.005
+"""After so long, workers give the event loop a turn: it has to renew the node's lease, too."""
+_CANCEL_S = 0.25
+"""How long a cancelled handler is waited for. One that lives longer cannot commit any more."""
+_HERE = ""
+"""In place of an assistant's address: this node."""
 
 
 class Consumer:
     """Handles the events of the partition that `owner` owns."""
 
     def __init__(self, owner: Ownership, handler: Handler, publisher: Publisher) -> None:
-        subscription = handler.subscription
-        runtime, keys = owner.groups.runtime, owner.groups.keys
-        self.subscription: Subscription[Any] = subscription
-        self._runtime = runtime
-        self._store: Store = runtime.ports.store
-        self._publisher = publisher
-        self._handler = handler
         self._owner = owner
-        self._cursor_key = keys.cursor(subscription.name, owner.partition)
-        self._done = keys.done(subscription.name, owner.partition)
-        self._journal = Journal(self._store, self._done, owner=owner, lease=_no_lease)
-        self._progress = Progress(Cursor(0))
-        self._saved = Cursor(0)
-        self._skipped: set[int] = set()
-        """Events that the cursor does not cover, and whose handlers have committed."""
-        self._begun = False
+        self._handler = handler
+        self._publisher = publisher
+        self._session: _Session | None = None
         self._finishing = False
-        self._handling: set[asyncio.Task[None]] = set()
-        self._changed = asyncio.Event()
-        """Set when an event is done, so that there is room for others."""
-        self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    @property
+    def progress(self) -> Progress | None:
+        """What is done and open at this moment; None until that was loaded."""
+        return None if self._session is None else self._session.progress
 
     async def run(self) -> None:
-        """Handle events until cancelled."""
-        self._journal.forget()
-        self._failed = asyncio.get_running_loop().create_future()
-        offset = await self._begin()
-        tasks = [asyncio.ensure_future(each) for each in (self._read(offset), self._keep_saving())]
+        """Handle events until cancelled. After an error, the next call starts from what the Store has."""
+        await self._owner.settle()
+        checkpoint = Checkpoint(self._owner, self._handler.subscription)
+        progress, still_open = await checkpoint.load(self._publisher)
+        session = _Session(self._owner, self._handler, self._publisher, checkpoint, progress)
+        await session.fetcher.reload(still_open)  # Until then, the cursor would say that they are done.
+        self._session, session.finishing = session, self._finishing
         try:
-            done, _ = await asyncio.wait([*tasks, self._failed], return_when=asyncio.FIRST_COMPLETED)
-            for each in done:
-                each.result()
+            await session.run()
         finally:
-            self._begun = self._finishing and self._begun
-            await cancel_and_wait([*tasks, *self._handling])
+            self._session = None
+            self._owner.in_doubt = True
 
     async def finish(self, within_s: float) -> None:
-        """Begin no further event; wait for those under way, and write the cursor."""
+        """Start no further handler, wait up to `within_s` for those that run, and save the cursor."""
         self._finishing = True
-        if self._handling:
-            await asyncio.wait(tuple(self._handling), timeout=within_s)
-        await cancel_and_wait(tuple(self._handling))
-        if self._begun:
-            await self._save()
+        if self._session is not None:
+            await self._session.finish(within_s)
 
-    # Reading.
 
-    async def _begin(self) -> int:
-        """Find out how far the group has come; return the offset to go on from."""
-        log, name, partition = self._publisher.log, self._publisher.name, self._owner.partition
-        entry = await self._store.get(self._cursor_key)
-        if entry is None:
-            position = await start_of(log, name, partition, self.subscription.start)
-            cursor = Cursor(position)
-            await self._owner.commit(Commit((Put(self._cursor_key, encode(cursor)),)))
-        else:
-            cursor = read_cursor(entry.value)
-        bounds = await log.bounds(name, partition)
-        first, end = bounds.first, bounds.next
-        handled = self._handled(await self._journal.read())
-        if max(cursor.position, *(offset + 1 for offset in handled), 0) > end:
-            _log.error(
-                "%s: partition %d ends at offset %d, and the group has handled more. The topic has lost "
-                "events, or an older copy was restored. The group goes on at its end",
-                self.subscription.name, partition, end,
-            )  # fmt: skip
-            cursor = await forget_lost(self._journal, self._owner, cursor, end)
-            handled = self._handled(await self._journal.read())
-        lost = sum(offset < first for offset in cursor.open) + max(0, first - cursor.position)
-        if lost:
-            _log.error("%s: up to %d events were too old, and are deleted", self.subscription.name, lost)
-        self._saved = cursor
-        self._progress = Progress(cursor, ordered=self.subscription.ordered)
-        # Until all of them are there, the cursor must not be written.
-        for offset in cursor.open:
-            if offset >= first and offset not in handled:
-                stored = await self._load(offset)
-                if stored is not None:
-                    self._take(stored, cursor.number)
-        self._skipped = handled
-        self._begun = True
-        return max(cursor.position, first)
+class _Worker(msgspec.Struct, eq=False):
+    """A task that calls the handler on the node at `address`."""
 
-    def _handled(self, records: Any) -> set[int]:
-        """Return the events whose handlers have committed, beyond what the cursor says."""
-        done = ((key, record) for key, (record, _) in records.items() if "/" not in key[len(self._done) :])
-        return {offset for key, record in done for offset in offsets_of(key, record)}
+    address: str
+    lanes: Mapping[Lane, int] | None = None
+    """While the handler runs: how many events of each lane it has."""
+    began: float = 0.0
+    interrupted: Exception | None = None
+    """Why the handler was cancelled."""
 
-    async def _load(self, offset: int) -> Stored | None:
-        """Return the event at an offset, or None if it was deleted meanwhile."""
-        segment = await self._publisher.log.read(self._publisher.name, self._owner.partition, offset, limit=1)
-        return segment.records[0] if segment.records and segment.records[0].offset == offset else None
 
-    async def _read(self, offset: int) -> None:
-        """Read events and let them be handled, for ever."""
-        log, name, partition = self._publisher.log, self._publisher.name, self._owner.partition
-        progress, number = self._progress, self._saved.number
-        while True:
-            self._start_handling()
-            if progress.held >= _MOST_HELD or len(progress.open) >= _MOST_OPEN:
-                self._changed.clear()
-                await self._changed.wait()
-                continue
-            segment = await log.read(name, partition, offset, limit=_MOST_HELD // 2)
-            for stored in segment.records:
-                offset = stored.offset + 1
-                found = number_of(stored.record)
-                again, number = 0 < found <= number, max(found, number)
-                other = header(stored.record, ONLY) not in {"", self.subscription.group}
-                if again or other or stored.offset in self._skipped:
-                    self._skipped.discard(stored.offset)
-                    progress.skip(stored.offset, number)
-                else:
-                    self._take(stored, number)
-            if not segment.records:
-                offset = max(offset, segment.next_offset)
-                await log.wait(name, partition, offset)
+class _Session:
+    """A consumer from loading its progress until it stops."""
 
-    def _take(self, stored: Stored, number: int) -> None:
-        self._progress.add(Item(stored.offset, stored.record.key, number, stored))
+    def __init__(
+        self,
+        owner: Ownership,
+        handler: Handler,
+        publisher: Publisher,
+        checkpoint: Checkpoint,
+        progress: Progress,
+    ) -> None:
+        runtime, subscription = owner.groups.runtime, handler.subscription
+        self.progress = progress
+        self.fetcher = Fetcher(publisher, owner.partition, progress, handler, self._dispatch)
+        self.finishing = False
+        self._owner = owner
+        self._handler = handler
+        self._subscription = subscription
+        self._checkpoint = checkpoint
+        self._commits = subscription.transaction is not None
+        self._shared: SharedCommits | None = None
+        if self._commits and not subscription.batches:
+            self._shared = SharedCommits(runtime, handler, checkpoint, progress, self._dispatch)
+        self._loop = asyncio.get_running_loop()
+        self._background = Background(runtime.ports.entropy.random)
+        self._workers: dict[_Worker, asyncio.Task[None]] = {}
+        self._slots: Counter[str] = Counter()
+        """How much of `concurrency` is in use on each node: by workers, and by events that met an outage."""
+        self._dispatching = False
+        self._turn_ends = 0.0
+        self._ticker: asyncio.TimerHandle | None = None
+        self._changed, self._save_due = asyncio.Event(), asyncio.Event()
+        self._save_at_records = _MAX_RECORDS
+        self._ended: asyncio.Future[BaseException] = self._loop.create_future()
 
-    # Handling.
+    async def run(self) -> NoReturn:
+        where = f"partition {self._owner.partition} of {self._subscription.name}"
+        self._background.run(f"reading {where}", self.fetcher.follow)
+        self._background.run(f"reading parked events in {where}", self.fetcher.resume)
+        self._background.run(f"saving the cursor in {where}", self._keep_saving)
+        if self._shared is not None:
+            self._background.run(f"committing in {where}", partial(self._vital, self._shared.run))
+        try:
+            raise await self._ended
+        finally:
+            self.finishing = True
+            if self._ticker is not None:
+                self._ticker.cancel()
+            if self._shared is not None:
+                self._shared.end_operations(asyncio.CancelledError())
+            await asyncio.gather(self._cancel_workers(), self._background.stop())
 
-    def _start_handling(self) -> None:
-        """Let events that are ready be handled, as many at once as the subscription says."""
-        waiting = len(self._progress.ready)
-        while waiting > 0 and len(self._handling) < self.subscription.concurrency and not self._finishing:
-            task = asyncio.create_task(self._handle_ready(), name=f"coterie-events {self.subscription.name}")
-            self._handling.add(task)
-            task.add_done_callback(self._handled_all)
-            waiting -= self.subscription.most
+    async def finish(self, within_s: float) -> None:
+        self.finishing = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                if self._workers:
+                    await asyncio.wait(self._workers.values())
+                if self._shared is not None:
+                    await self._shared.flushed()
+        await self._cancel_workers()
+        if not self._ended.done():
+            await self._checkpoint.save(self.progress)
 
-    def _handled_all(self, task: asyncio.Task[None]) -> None:
-        self._handling.discard(task)
-        if not self._begun or self._finishing or self._failed.done():
-            return
-        if task.cancelled():  # By the handler itself.
-            self._failed.set_exception(RuntimeError(f"{self.subscription!r} was cancelled, and begins anew"))
-        elif (error := task.exception()) is not None:
-            self._failed.set_exception(error)
+    async def _cancel_workers(self) -> None:
+        tasks = tuple(self._workers.values())
+        for task in tasks:
+            task.cancel()
+        if tasks and (await asyncio.wait(tasks, timeout=_CANCEL_S))[1]:
+            _log.warning("%s: a handler was cancelled, and still runs", self._subscription.name)
 
-    async def _handle_ready(self) -> None:
-        """Handle events until none is ready."""
-        progress, most = self._progress, self.subscription.most
-        while progress.ready and not self._finishing:
-            if len(progress.ready) < most:
-                await asyncio.sleep(self.subscription.within_s)
-            batch = [progress.ready.popleft() for _ in range(min(most, len(progress.ready)))]
-            await self._handle(batch)
+    async def _vital(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Run `work`, and end the session if it fails."""
+        try:
+            await work()
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._end(error)
 
-    async def _handle(self, batch: Sequence[Item]) -> None:
-        """Let the handler have events together. If that fails, it gets each one alone, and then again."""
-        for item in batch:
-            if item.stored is None:
-                stored = await self._load(item.offset)
-                if stored is None:  # It was deleted while it waited.
-                    self._end([item], "lost")
-                    return
-                self._progress.load(item, stored)
-        failure = await self._try(batch)
-        if failure is None:
-            self._end(batch, "handled")
-            return
-        if len(batch) == 1:
-            await self._failed_one(batch[0], failure)
-            return
-        _log.warning("%s has failed, and gets events alone: %r", self.subscription.name, failure)
-        for item in batch:
-            await self._handle([item])
+    def _end(self, error: Exception) -> None:
+        self.finishing = True
+        if not self._ended.done():
+            self._ended.set_result(error)
 
-    async def _try(self, batch: Sequence[Item]) -> Exception | None:
-        """Call the handler until it has an answer: None if the events are done, or its error."""
-        outages = 0
-        while True:
-            try:
-                await self._call(batch)
-            except (Replaced, Fenced) as error:
-                raise Replaced from error
-            except Exception as error:  # noqa: BLE001 - the program's own code runs here
-                failure = error
-            else:
-                return None
-            self._journal.forget()  # It may have committed, and only the answer was lost.
-            if batch[0].offset in self._handled(await self._journal.read()):
-                return None
-            if not isinstance(failure, _PASSING):
-                return failure
-            outages += 1
-            await asyncio.sleep(backoff_s(outages, first_s=0.05, longest_s=_LONGEST_PAUSE_S))
+    # Workers.
 
-    async def _failed_one(self, item: Item, failure: BaseException) -> None:
-        """Let an event be tried again later, or give it up."""
-        assert item.stored is not None  # noqa: S101 - it has just failed
-        self._progress.fail(item)
-        pause_s = self._handler.failed(self._owner.partition, item.stored, item.failures, failure)
-        if pause_s is None:
-            await self._give_up(item, failure)
-            return
-        asyncio.get_running_loop().call_later(pause_s, self._again, item)
+    def _has_work(self) -> bool:
+        return bool(self.progress.ready) and not self.finishing and not (self._shared and self._shared.closed)
 
-    def _again(self, item: Item) -> None:
-        if self._progress.open.get(item.offset) is item:
-            self._progress.ready.append(item)
-            self._start_handling()
+    def _assistants(self) -> Sequence[str]:
+        return self._owner.groups.assistants(self._owner) if self._subscription.delegates else ()
 
-    async def _call(self, batch: Sequence[Item]) -> None:
-        """Call the handler. If it is a transaction, its commit says that the events are done."""
-        subscription = self.subscription
-        events = [item.stored for item in batch if item.stored is not None]
-        own = None
-        if subscription.transaction is not None:
-            offsets = [item.offset for item in batch]
-            # Under the last of them: the record must stay until the cursor has passed all.
-            key = f"{self._done}{max(offsets):016}"
-            own = Step(self._journal, key, Record("event", b"", encode(offsets) if len(batch) > 1 else b""))
-        execution = Execution(self._journal, f"{self._done}{batch[0].offset:016}/", own)
-        await self._handler.call(self._owner.partition, events, batch[0].failures + 1, execution)
-
-    def _end(self, batch: Sequence[Item], how: str) -> None:
-        for item in batch:
-            self._progress.done(item)
-        if how != "dead":
-            self._handler.count(how, len(batch))
+    def _dispatch(self) -> None:
+        """React to a change in the lanes: read on, save, or start workers."""
+        self.fetcher.wake()
         self._changed.set()
-        self._start_handling()
+        if self._ticker is None and not self.finishing:
+            self._ticker = self._loop.call_later(min(_TICK_S, self._subscription.timeout_s), self._tick)
+        if len(self._checkpoint.journal.keys) >= self._save_at_records:
+            self._save_due.set()
+        if not self._dispatching:
+            self._start_workers()
 
-    async def _give_up(self, item: Item, failure: BaseException) -> None:
-        """Put an event into the dead letters, and go on with the next one of its key."""
-        assert item.stored is not None  # noqa: S101 - it has just failed
-        done = Put(f"{self._done}{item.offset:016}", encode(Record("event")))
-        await self._handler.give_up(
-            self._owner.partition,
-            item.stored,
-            item.failures,
-            failure,
-            lambda put: self._owner.commit(Commit((put, done))),
-        )
-        self._journal.keys.add(done.key)
-        self._end([item], "dead")
+    def _start_workers(self) -> None:
+        """Start one worker, and more in each turn of the event loop in which events still wait."""
+        self._dispatching, self._turn_ends = False, 0.0
+        if not self._has_work():
+            return
+        slots = self._slots
+        for address in (_HERE, *self._assistants()):
+            free = self._subscription.concurrency - slots[address]
+            for _ in range(min(free, 1 + 8 * slots[address], len(self.progress.ready))):
+                worker = _Worker(address)
+                self._workers[worker] = self._loop.create_task(self._work(worker), name="coterie-handler")
+                slots[address] += 1
+                self._dispatching = True
+        if self._dispatching:
+            self._loop.call_soon(self._start_workers)
 
-    # The cursor.
+    async def _work(self, worker: _Worker) -> None:
+        """Handle events until none is ready, or the turn is over."""
+        progress, subscription, time = self.progress, self._subscription, self._loop.time
+        batches = subscription.batches
+        try:
+            if batches and progress.ready and not progress.ready[0].alone:
+                await self._linger()
+            while self._has_work():
+                worker.began = time()
+                self._turn_ends = self._turn_ends or worker.began + _TURN_S
+                if worker.began > self._turn_ends and not worker.address:
+                    break
+                lanes = progress.take_batch(subscription.most) if batches else {progress.ready.popleft(): 1}
+                if not await self._handle(worker, lanes) or batches or worker.address:
+                    break
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._end(error)
+        finally:
+            del self._workers[worker]
+            self._slots[worker.address] -= 1
+            self._dispatch()
+
+    async def _linger(self) -> None:
+        """Wait until a batch is full, for up to `within_s`."""
+        subscription, progress = self._subscription, self.progress
+        with suppress(TimeoutError):
+            async with asyncio.timeout(subscription.within_s):
+                while progress.count < subscription.most and progress.load < 1:
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    async def _handle(self, worker: _Worker, lanes: Mapping[Lane, int]) -> bool:
+        """Call the handler with the next events of `lanes`; return whether it has succeeded."""
+        lane, shared, generation = next(iter(lanes)), self._shared, self._owner.version
+        if len(lanes) == 1:
+            events = lane.events[lane.staged : lane.staged + lanes[lane]]
+        else:
+            events = [event for each, count in lanes.items() for event in each.events[:count]]
+            events.sort(key=attrgetter("offset"))
+        worker.lanes = lanes
+        try:
+            if shared is not None and not worker.address and shared.accepts(lane):
+                await shared.call(self._owner.partition, lane)
+                self.progress.release(lane)
+            else:
+                await self._call(worker.address, events, lane.failures + 1)
+                self._done(lanes)
+        except asyncio.CancelledError:
+            if self.finishing:
+                raise
+            self._workers[worker].uncancel()
+            failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
+        except Exception as error:  # noqa: BLE001 - the program's own code runs here
+            failure = error
+        else:
+            return worker.interrupted is None
+        finally:
+            worker.lanes = None
+        await self._recover(worker.address, lanes, events, failure, generation)
+        return False
+
+    def _call(self, address: str, events: Sequence[Stored], attempt: int) -> Coroutine[Any, Any, None]:
+        if address:
+            return delegate(address, self._owner, self._checkpoint, events, attempt)
+        execution = execution_of(self._checkpoint.journal, events, commits=self._commits)
+        return self._handler.call(self._owner.partition, events, attempt, execution)
+
+    def _done(self, lanes: Mapping[Lane, int]) -> None:
+        progress = self.progress
+        for lane, count in lanes.items():
+            for _ in range(count):
+                progress.done(lane)
+            progress.release(lane)
+            self._handler.count("handled", count)
+        if self._shared is not None:
+            self._shared.group.forget()
+
+    # Failures.
+
+    async def _recover(
+        self,
+        address: str,
+        lanes: Mapping[Lane, int],
+        events: Sequence[Stored],
+        error: Exception,
+        generation: int,
+    ) -> None:
+        """Decide what becomes of events whose handler has raised `error`."""
+        lane, rerun = next(iter(lanes)), isinstance(error, Rerun)
+        if self._shared is not None and not rerun:
+            await self._shared.flushed()
+            rerun = lane.events[0] is not events[0]  # An earlier event of the key has not committed.
+        if await self._checkpoint.resolve(events, error):
+            self._done(lanes)
+        elif rerun or (isinstance(error, Fenced) and generation != self._owner.version):
+            self._release(lanes)
+        elif isinstance(error, OUTAGES):
+            self._wait_out(address, lanes, error)
+        elif len(events) > 1:
+            _log.warning("%s: a batch failed; retrying each event alone: %r", self._subscription.name, error)
+            for each, count in lanes.items():
+                each.alone = count
+            self._release(lanes)
+        else:
+            await self._retry_or_give_up(lane, error)
+
+    def _wait_out(self, address: str, lanes: Mapping[Lane, int], outage: Exception) -> None:
+        """Retry after a pause. Meanwhile the events keep their slot, so that an outage slows the consumer."""
+
+        def retry() -> None:
+            self._slots[address] -= 1
+            self._release(lanes)
+
+        lane = next(iter(lanes))
+        self.progress.fail(lane)
+        lane.outages += 1
+        if self._slots.total() == len(self._workers):  # Otherwise an event that waits has said so.
+            _log.warning("%s waits for an outage to end: %r", self._subscription.name, outage)
+        self._slots[address] += 1
+        self._loop.call_later(outage_pause_s(lane.outages), retry)
+
+    async def _retry_or_give_up(self, lane: Lane, error: Exception) -> None:
+        partition, event = self._owner.partition, lane.events[0]
+        self.progress.fail(lane)
+        lane.failures += 1
+        pause_s = self._handler.failed(partition, event, lane.failures, error)
+        if pause_s is not None:
+            self._loop.call_later(pause_s, self._release, (lane,))
+            return
+        commit = partial(self._checkpoint.commit_done, event)
+        await self._handler.give_up(partition, event, lane.failures, error, commit)
+        self.progress.done(lane)
+        self.progress.release(lane)
+
+    def _release(self, lanes: Iterable[Lane]) -> None:
+        for lane in lanes:
+            self.progress.release(lane)
+        self._dispatch()
+
+    # The clock.
+
+    def _tick(self) -> None:
+        self._ticker = None
+        self._save_due.set()
+        if self._shared is not None:
+            self._shared.group.forget()
+        for worker, task in self._workers.items():
+            self._supervise(worker, task)
+        if self.progress.count:
+            self._dispatch()
+
+    def _supervise(self, worker: _Worker, task: asyncio.Task[None]) -> None:
+        """Cancel a handler whose time is up, and let other keys pass a slow one."""
+        if worker.lanes is None:
+            return
+        subscription, took_s = self._subscription, self._loop.time() - worker.began
+        if took_s >= _TICK_S and not subscription.batches:
+            self.progress.stuck.update((lane.key, lane) for lane in worker.lanes)
+        if took_s >= subscription.timeout_s:
+            worker.interrupted = TimeoutError(
+                f"the handler did not end within {subscription.timeout_s:g} s, and was cancelled; "
+                "raise timeout_s, or start a workflow for long work"
+            )
+        elif worker.address and not self._owner.groups.is_member(worker.address):
+            worker.interrupted = Unavailable(f"the node at {worker.address} has left the cluster")
+        else:
+            return
+        worker.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.
+        task.cancel()
 
     async def _keep_saving(self) -> None:
-        while True:
-            for _ in range(20):
-                await asyncio.sleep(_SAVE_S / 20)
-                if len(self._journal.keys) >= _MOST_RECORDS:
-                    break
-            await self._save()
-
-    async def _save(self) -> None:
-        """Write how far the group has come, and delete the records that this makes unnecessary."""
-        while True:
-            cursor = self._progress.cursor()
-            stale = covered(self._journal.keys, self._done, self._progress)[:_MOST_RECORDS]
-            if cursor == self._saved and not stale:
-                return
-            puts = (Put(self._cursor_key, encode(cursor)),)
-            await self._owner.commit(Commit(puts, tuple(stale)))
-            self._saved = cursor
-            self._journal.keys.difference_update(stale)
-            if len(stale) < _MOST_RECORDS:
-                return
+        try:
+            while True:
+                self._save_due.clear()
+                await self._checkpoint.save(self.progress)
+                self._save_at_records = len(self._checkpoint.journal.keys) + _MAX_RECORDS
+                await self._save_due.wait()
+        except Replaced as error:
+            self._end(error)

@@ -1,16 +1,18 @@
 """`Groups`: which node works on which partition.
 
-A group's plan gives each partition to a member. The first member, by its id, writes it when members come and
-go; if it does not, the next one does. A member takes a partition that the plan gives to it by creating the
-entry of its owner, once the owner before has deleted it or its lease has ended. Each write of the owner
-demands that this entry is unchanged. So a node that was replaced writes nothing more.
+A group's plan assigns each partition to a member. The member with the lowest id writes it when members come
+and go; if it does not, the next one does. Rebalancing is cooperative: only the partitions that move are
+stopped. A member takes a partition by creating its owner entry, once the last owner has deleted that entry or
+lost its lease. The version of the entry is the generation. Every commit of the owner checks it, so a node
+that was replaced cannot write.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NoReturn, Protocol
 
@@ -19,7 +21,7 @@ import msgspec
 from ..background import Background, cancel_and_wait, wait_at_most
 from ..codec import record_decoder
 from ..errors import Conflict, LeaseLost
-from ..membership import MembershipBlock, MemberState
+from ..membership import Member, MembershipBlock, MemberState
 from ..ports.store import ABSENT, Batch, Check, Commit, Fence, Put, version_of
 from ..runtime import Runtime, follow
 from .events import encode
@@ -33,11 +35,10 @@ _SETTLE_S = 0.02
 """How long the planner waits for further changes: nodes often start together."""
 _NEXT_S = 0.5
 """How much longer each further member waits for a plan before it makes one."""
-_HANDOVER_S = 1.0
-"""How long handlers may take to end when their partition moves to another node."""
+_MAX_RANK = 3
 _LOOK_S = 5.0
 """How often a node compares the plan with what it does, if nothing seems to change."""
-_read_plan = record_decoder(tuple[str, ...], "a plan of a group")
+read_plan: Callable[[bytes], tuple[str, ...]] = record_decoder(tuple[str, ...], "a plan of a group")
 
 
 class Replaced(Exception):
@@ -63,25 +64,33 @@ class Unit(msgspec.Struct, frozen=True, eq=False):
     partitions: int
     work: Callable[[Ownership], Worker]
     """Returns what works on a partition."""
+    handover_s: float = 1.0
+    """How long the work under way may take when its partition moves to another node."""
 
 
 class Ownership:
     """The right of this node to work on a partition."""
 
-    def __init__(self, groups: Groups, unit: Unit, partition: int, version: int) -> None:
+    def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: int) -> None:
         self.groups: Groups = groups
         self.unit: str = unit.name
         self.partition: int = partition
         self.version: int = version
+        """The generation."""
+        self.in_doubt: bool = False
+        """Whether a commit of this generation got no answer, and so may still arrive."""
+        self.ended: bool = False
         self.key: str = groups.keys.owner(unit.name, partition)
         self._store = groups.runtime.ports.store
+        self._put = Put(self.key, groups.runtime.id.encode(), lease)
+        self._renewing = asyncio.Lock()
         self.worker: Worker = unit.work(self)
         self.leaving: bool = False
         """Whether this node is giving it up."""
 
     @property
     def checks(self) -> tuple[Check, ...]:
-        """The check that succeeds for exactly as long as this node owns the partition."""
+        """The check that succeeds only in this generation."""
         return (Check(self.key, self.version),)
 
     @property
@@ -90,11 +99,51 @@ class Ownership:
         return ()
 
     async def commit(self, commit: Commit) -> None:
-        """Make a commit; raise `Replaced` if this node does not own the partition any more."""
-        try:
-            await self._store.commit(msgspec.structs.replace(commit, checks=(*commit.checks, *self.checks)))
-        except Conflict as error:
-            raise Replaced from error
+        """Make a commit; raise `Replaced` if this node no longer owns the partition.
+
+        An earlier one whose outcome is unknown cannot take effect after this one.
+        """
+        while True:
+            await self.settle()
+            generation = self.version
+            try:
+                await self._store.commit(msgspec.structs.replace(commit, checks=commit.checks + self.checks))
+                return
+            except Conflict:
+                await self.verify()
+                if self.version == generation:  # One of the caller's own checks has failed.
+                    raise
+            except BaseException:
+                self.in_doubt = True
+                raise
+
+    async def settle(self) -> None:
+        """Make sure that each failed `commit` has either happened or never will. Call it before reading."""
+        if self.in_doubt:
+            await self.renew()
+
+    async def verify(self) -> None:
+        """Raise `Replaced` unless this node is the owner."""
+        generation = self.version
+        if version_of(await self._store.get(self.key)) != generation == self.version:
+            await self.renew()
+
+    async def renew(self) -> None:
+        """Begin a new generation, so that the Store refuses all commits that are still on their way."""
+        generation = self.version
+        async with self._renewing:
+            while self.version == generation:
+                entry = await self._store.get(self.key)
+                if self.ended or entry is None or entry.value != self._put.value:
+                    raise Replaced
+                try:
+                    check = Check(self.key, entry.version)
+                    self.version = await self._store.commit(Commit((self._put,), (), (check,)))
+                except LeaseLost as error:
+                    raise Replaced from error
+                except Conflict:
+                    continue
+                self.in_doubt = False
 
 
 class Groups:
@@ -114,6 +163,7 @@ class Groups:
         self._background = Background(runtime.ports.entropy.random)
         self._to_plan, self._to_take = asyncio.Event(), asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._assistants: dict[str, Sequence[str]] = {}
 
     async def start(self) -> None:
         """Begin to take partitions."""
@@ -135,9 +185,28 @@ class Groups:
         self.leaving = True
         await self._background.stop()
 
+    def assistants(self, ownership: Ownership) -> Sequence[str]:
+        """Return the addresses of members without a partition of the unit that should help with this one."""
+        if ownership.key not in self._assistants:
+            plan, _ = self._plans.get(ownership.unit, ((), ABSENT))
+            owners = {*plan, self.runtime.id}
+            idle = [each.address for each in self._members(ownership.unit) if each.id not in owners]
+            self._assistants[ownership.key] = idle[ownership.partition :: len(plan)] if plan else ()
+        return self._assistants[ownership.key]
+
+    def is_member(self, address: str) -> bool:
+        """Return whether the node at `address` is in the cluster."""
+        return any(each.address == address for each in self._membership.members)
+
+    def _members(self, unit: str) -> list[Member]:
+        """Return the members that can work on a unit, by their ids."""
+        serving = (each for each in self._membership.members if each.state is MemberState.SERVING)
+        return sorted((each for each in serving if unit in each.subscriptions), key=lambda each: each.id)
+
     # What the Store says.
 
     def _changed(self) -> None:
+        self._assistants.clear()
         self._to_plan.set()
         self._to_take.set()
 
@@ -158,22 +227,18 @@ class Groups:
                 if change.value is None:
                     self._plans.pop(unit, None)
                 else:
-                    self._plans[unit] = _read_plan(change.value), change.version
+                    self._plans[unit] = read_plan(change.value), change.version
             elif change.value is None:
-                self._owners.pop(change.key, None)
+                self._owners[change.key] = "", change.version
             else:
                 self._owners[change.key] = change.value.decode(), change.version
-            mine = self.owned.get(change.key)
-            if mine is not None and change.version > mine.version:
-                self._lose(mine)
         self._changed()
 
     # Planning.
 
     def _wanted(self) -> dict[str, tuple[str, ...]]:
         """Return the plans that are not as they should be."""
-        serving = [each for each in self._membership.members if each.state is MemberState.SERVING]
-        members = {unit: [each.id for each in serving if unit in each.subscriptions] for unit in self.units}
+        members = {unit: [each.id for each in self._members(unit)] for unit in self.units}
         before = {unit: self._plans.get(unit, ((), ABSENT))[0] for unit in self.units}
         planned = plans(before, members, {unit: each.partitions for unit, each in self.units.items()})
         return {unit: plan for unit, plan in planned.items() if plan and plan != before[unit]}
@@ -183,9 +248,9 @@ class Groups:
         store = self.runtime.ports.store
         while True:
             self._to_plan.clear()
-            if self._wanted() and not self.leaving:
-                before = sorted(each.id for each in self._membership.members if each.id < self.runtime.id)
-                await asyncio.sleep(_SETTLE_S + _NEXT_S * len(before))
+            if (wanted := self._wanted()) and not self.leaving:
+                rank = min(sum(each.id < self.runtime.id for each in self._members(unit)) for unit in wanted)
+                await asyncio.sleep(_SETTLE_S + _NEXT_S * min(rank, _MAX_RANK))
                 for unit, plan in self._wanted().items():
                     key, version = self.keys.plans + unit, self._plans.get(unit, ((), ABSENT))[1]
                     try:
@@ -193,15 +258,15 @@ class Groups:
                     except Conflict:  # Another member was first.
                         entry = await store.get(key)
                         if entry is not None:
-                            self._plans[unit] = _read_plan(entry.value), version_of(entry)
+                            self._plans[unit] = read_plan(entry.value), version_of(entry)
             await wait_at_most(self._to_plan, _LOOK_S)
 
     # The partitions of this node.
 
-    async def _take(self) -> NoReturn:
-        """Take the partitions that the plans give to this node, and give up the others, for ever."""
+    async def _take(self) -> None:
+        """Take the partitions that the plans give to this node, and give up the others."""
         me = self.runtime.id
-        while True:
+        while not self.leaving:
             self._to_take.clear()
             taking = []
             for unit in self.units.values():
@@ -209,32 +274,36 @@ class Groups:
                 for partition, member in enumerate(plan[: unit.partitions]):
                     key = self.keys.owner(unit.name, partition)
                     mine = self.owned.get(key)
-                    if mine is None and member == me and key not in self._owners and not self.leaving:
-                        taking.append(self._take_one(unit, partition, key))
+                    holder, version = self._owners.get(key, ("", ABSENT))
+                    # An entry of this node without an `Ownership`: the answer to its commit was lost.
+                    if mine is None and (holder or member) == me:
+                        taking.append(
+                            self._take_one(unit, partition, Check(key, version if holder else ABSENT))
+                        )
+                    elif mine is not None and holder != me and version > mine.version:
+                        self._lose(mine)
                     elif mine is not None and member != me and not mine.leaving:
                         mine.leaving = True
                         self._background.run(
                             f"giving up partition {partition} of {unit.name}",
-                            partial(self._release, mine, _HANDOVER_S),
+                            partial(self._release, mine, unit.handover_s),
                         )
-            await asyncio.gather(*taking)
+            for error in await asyncio.gather(*taking, return_exceptions=True):
+                if error is not None:
+                    raise error
             await wait_at_most(self._to_take, _LOOK_S)
 
-    async def _take_one(self, unit: Unit, partition: int, key: str) -> None:
-        lease = self._membership.membership.lease
+    async def _take_one(self, unit: Unit, partition: int, check: Check) -> None:
+        key, lease = check.key, self._membership.membership.lease
         if lease is None or not lease.valid:
             return
         put = Put(key, self.runtime.id.encode(), lease.id)
         try:
-            version = await self.runtime.ports.store.commit(Commit((put,), (), (Check(key, ABSENT),)))
-        except Conflict:
-            entry = await self.runtime.ports.store.get(key)
-            if entry is None or entry.value != put.value:
-                return
-            version = entry.version  # The answer to an earlier attempt was lost.
-        except LeaseLost:
+            version = await self.runtime.ports.store.commit(Commit((put,), (), (check,)))
+        except (Conflict, LeaseLost):  # The watch is about to say why.
             return
-        ownership = self.owned[key] = Ownership(self, unit, partition, version)
+        ownership = self.owned[key] = Ownership(self, unit, partition, version, lease.id)
+        self._to_take.set()  # The plan may have changed meanwhile.
         task = self._tasks[key] = self._background.run(
             f"partition {partition} of {unit.name}", self._until_replaced(ownership)
         )
@@ -250,22 +319,23 @@ class Groups:
         return work
 
     def _forget(self, ownership: Ownership) -> None:
+        ownership.ended = True
         if self.owned.get(ownership.key) is ownership:
             del self.owned[ownership.key]
             del self._tasks[ownership.key]
         self._to_take.set()
 
     def _lose(self, ownership: Ownership) -> None:
-        self._tasks[ownership.key].cancel()
+        if not ownership.ended:
+            ownership.ended = True
+            self._tasks[ownership.key].cancel()
 
     async def _release(self, ownership: Ownership, within_s: float) -> None:
         """Finish what is under way in a partition, and let another member take it."""
-        task = self._tasks.get(ownership.key)
-        try:
+        if ownership.ended:
+            return
+        task = self._tasks[ownership.key]
+        with suppress(Replaced):
             await ownership.worker.finish(within_s)
             await ownership.commit(Commit((), (ownership.key,)))
-        except Replaced:
-            pass
-        finally:
-            if task is not None:
-                await cancel_and_wait([task])
+        await cancel_and_wait([task])

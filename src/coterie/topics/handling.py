@@ -84,7 +84,10 @@ class Handler:
             if gives == "batch":
                 return [topic.decode(each.record) for each in events]
             if gives == "events":
-                return [event_of(topic.decode(each.record), topic.name, partition, each) for each in events]
+                return [
+                    event_of(topic.decode(each.record), topic.name, partition, each, attempt)
+                    for each in events
+                ]
             value = topic.decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
             raise Undecodable(f"the event does not fit the type of {topic!r}: {error}") from error
@@ -119,8 +122,8 @@ class Handler:
             "partition": str(partition),
             "offset": str(event.offset),
             "attempts": str(attempt),
-            "error": _printable(f"{type(error).__name__}: {error}"[:_MAX_ERROR]),
-            "trace": _printable("".join(traceback.format_exception(error))[-_MAX_ERROR:]),
+            "error": printable(f"{type(error).__name__}: {error}"[:_MAX_ERROR]),
+            "trace": printable("".join(traceback.format_exception(error))[-_MAX_ERROR:]),
         }
         kept = [each for each in record.headers if each[0] not in {NUMBER, ONLY, *facts}]
         publisher = self._runtime.bindings[subscription.dead_letter]
@@ -136,5 +139,6 @@ class Handler:
         )  # fmt: skip
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
+    """Return text that can be encoded, whatever an error has put into it."""
     return text.encode(errors="backslashreplace").decode()

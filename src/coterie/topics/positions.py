@@ -2,20 +2,49 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
+from ..errors import InvalidConfiguration
 from ..ports import Log
-from .subscription import Start
 
-__all__ = ["find_time", "start_of"]
+if TYPE_CHECKING:
+    from .topic import Topic
+
+__all__ = ["Start", "checked_start", "find_time", "start_of"]
+
+Start: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[int, int]
+"""Where reading begins: at the oldest event, after the latest, at a time, at the same offset in every
+partition, or at an offset for each partition. A partition that is not named begins at its oldest event."""
+
+
+def checked_start(start: Start, topic: Topic[Any]) -> Start:
+    """Return `start`; raise `InvalidConfiguration` if it is no position in `topic`."""
+    if isinstance(start, datetime):
+        if start.tzinfo is None:
+            raise InvalidConfiguration(f"the time {start} has no time zone", hint="datetime.now(UTC) has one")
+    elif start not in ("earliest", "latest"):
+        offsets: Mapping[int, object] = start if isinstance(start, Mapping) else {0: start}
+        if any(type(each) is not int or each < 0 for each in (*offsets, *offsets.values())):
+            raise InvalidConfiguration(
+                f'start is "earliest", "latest", a time, an offset or offsets by partition, not {start!r}'
+            )
+        if max(offsets, default=0) >= topic.partitions and not topic.at:
+            raise InvalidConfiguration(
+                f"{topic!r} has partitions 0 to {topic.partitions - 1}, not {max(offsets)}"
+            )
+    return start
 
 
 async def start_of(log: Log, topic: str, partition: int, start: Start) -> int:
-    """Return the offset at which a reader begins."""
-    bounds = await log.bounds(topic, partition)
+    """Return the offset at which a reader begins. An offset beyond the end of the partition means its end."""
     if isinstance(start, datetime):
         return await find_time(log, topic, partition, start.timestamp())
-    return bounds.first if start == "earliest" else bounds.next
+    bounds = await log.bounds(topic, partition)
+    if isinstance(start, str):
+        return bounds.first if start == "earliest" else bounds.next
+    return min(bounds.next, start if isinstance(start, int) else start.get(partition, bounds.first))
 
 
 async def find_time(log: Log, topic: str, partition: int, time: float) -> int:

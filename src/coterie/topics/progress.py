@@ -1,133 +1,229 @@
-"""How far a group has come in a partition, and which event is next. No I/O.
+"""A group's progress in one partition, and which events can be handled next. No I/O.
 
-Events are done in any order, but those with the same key one after the other. The cursor says: all events
-below `position` are done, except those that are `open`. So an event that fails for a long time delays only
-its key, and costs a few bytes.
+Events with the same key form a lane, and are handled one after the other. Lanes overtake each other. If the
+first event of a lane is stuck and memory runs short, the key is parked: its later events stay in the Log, and
+only the offset of the first one is remembered. So a stuck key costs a few bytes, however many events it has.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Iterable, Mapping
+from typing import Literal, TypeAlias
 
 import msgspec
 
 from ..codec import record_decoder
-from ..ports.log import Stored
+from ..ports.log import Segment, Stored
+from .events import ONLY, header, number_of
 
-__all__ = ["Cursor", "Item", "Progress", "read_cursor"]
+__all__ = ["Cursor", "Lane", "Parked", "Progress", "read_cursor"]
+
+Order: TypeAlias = Literal["none", "key", "partition"]
+"""Which events are handled one after the other."""
+
+MAX_EVENTS = 2000
+MAX_BYTES = 8 * 1024 * 1024
+"""A consumer stops reading ahead when it holds so many events, or bytes."""
+_MAX_PARKED = 500
+_MAX_PARKED_KEY = 256
+"""With so many keys of so many characters, a cursor still fits into one entry of the Store."""
+
+
+class Parked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The events of one key that have to be read again: about `count` of them, from `offset` on."""
+
+    offset: int
+    count: int
+    number: int
+    """Those with outbox numbers up to this one are duplicates."""
 
 
 class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """How far a group has come in a partition."""
+    """A group's progress in a partition: all events below `position` are done, unless open or parked."""
 
     position: int
-    """All events with smaller offsets are done,"""
     open: tuple[int, ...] = ()
-    """except these."""
     number: int = 0
-    """The greatest number from the outbox among the events before the position."""
+    """The greatest outbox number among the events before the position."""
+    parked: Mapping[str, Parked] = {}
 
     @property
     def committed(self) -> int:
-        """The oldest offset that is not done."""
-        return min(self.open, default=self.position)
+        """The end of the contiguous prefix: all events below this offset are done."""
+        return min((self.position, *self.open[:1], *(each.offset for each in self.parked.values())))
+
+    def lag(self, end: int) -> int:
+        """Return about how many events are not done, if the partition ends at the offset `end`."""
+        return max(0, end - self.position) + len(self.open) + sum(each.count for each in self.parked.values())
 
 
-read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "how far a group has come")
+read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "the progress of a group")
 
 
-class Item(msgspec.Struct, eq=False):
-    """An event that was read and is not done."""
+class Lane(msgspec.Struct, eq=False, gc=False):
+    """The open events of one key, in order. An event that needs no order has a lane of its own."""
 
-    offset: int
-    key: str
-    number: int
-    """The greatest number from the outbox up to this event."""
-    stored: Stored | None
-    """None while it waits behind a failing one: then it is read again."""
+    key: str | int
+    events: list[Stored]
+    busy: bool = True
+    """Whether the lane is in `Progress.ready`, is being handled, or waits for a retry."""
+    staged: int = 0
+    """How many of the first events were handled, and wait for their shared commit."""
+    alone: int = 0
+    """How many of the first events must not share a batch or a commit with others."""
     failures: int = 0
+    outages: int = 0
+    """How many attempts at the first event have failed, and how many calls have met an outage."""
 
 
 class Progress:
-    """The events of one partition that are under way, for a group whose last `cursor` is given."""
+    """The open events of `group` in a partition. `handled` are offsets that were done after `cursor`."""
 
-    def __init__(self, cursor: Cursor, *, ordered: bool = True) -> None:
-        self.ready: deque[Item] = deque()
-        """What can be handled now."""
-        self.open: dict[int, Item] = {}
-        """All that was read and is not done, by offset."""
-        self.held: int = 0
-        """How many of them are in memory with their values."""
-        self._position = cursor.position
+    def __init__(
+        self, cursor: Cursor, group: str = "", handled: Iterable[int] = (), *, order: Order = "key"
+    ) -> None:
+        self.ready: deque[Lane] = deque()
+        """The lanes whose next event can be handled. Whoever takes one must `release` it."""
+        self.stuck: dict[str | int, Lane] = {}
+        """The lanes whose first event has failed, or takes long."""
+        self.position: int = cursor.position
+        """The offset at which reading continues."""
+        self.count: int = 0
+        """How many events are in memory."""
+        self.parked: dict[str, Parked] = dict(cursor.parked)
+        self.begun_below: int = 0
+        """No handler has seen a parked event at this offset or above."""
+        self._bytes = 0
         self._number = cursor.number
-        self._ordered = ordered
-        self._waiting: dict[str, deque[Item]] = {}
-        """What waits behind an event with the same key."""
-        self._failing: set[str] = set()
+        self._lanes: dict[str | int, Lane] = {}
+        self._groups = {"", group}
+        self._handled = set(handled)
+        self._by_key = order == "key"
+        self._one_lane = order == "partition"
 
-    def add(self, item: Item) -> None:
-        """Take an event that was read."""
-        self.open[item.offset] = item
-        self.held += 1
-        if not (self._ordered and item.key):
-            self.ready.append(item)
-        elif item.key not in self._waiting:
-            self._waiting[item.key] = deque()
-            self.ready.append(item)
-        else:
-            if item.key in self._failing:
-                self._drop_value(item)
-            self._waiting[item.key].append(item)
-
-    def fail(self, item: Item) -> None:
-        """Note that an event will be tried again later: `ready` does not get it, nor others with its key."""
-        item.failures += 1
-        if self._ordered and item.key and item.key not in self._failing:
-            self._failing.add(item.key)
-            for each in self._waiting[item.key]:
-                self._drop_value(each)
-
-    def load(self, item: Item, stored: Stored) -> None:
-        """Take the value of an event that was dropped."""
-        item.stored = stored
-        self.held += 1
-
-    def done(self, item: Item) -> None:
-        """Note that an event is done, and let the next one with its key be handled."""
-        del self.open[item.offset]
-        self._drop_value(item)
-        self.skip(item.offset, item.number)
-        if self._ordered and item.key:
-            self._failing.discard(item.key)
-            waiting = self._waiting[item.key]
-            if waiting:
-                self.ready.append(waiting.popleft())
-            else:
-                del self._waiting[item.key]
-
-    def skip(self, offset: int, number: int) -> None:
-        """Note that nobody has to handle the event at `offset`."""
-        if offset >= self._position:
-            self._position, self._number = offset + 1, max(number, self._number)
+    @property
+    def load(self) -> float:
+        """How full the memory for events is: 1 at the limit."""
+        return max(self.count / MAX_EVENTS, self._bytes / MAX_BYTES)
 
     def cursor(self) -> Cursor:
-        """Return how far the group has come."""
-        position = self._position
-        return Cursor(
-            position, tuple(sorted(offset for offset in self.open if offset < position)), self._number
-        )
+        """Return what another consumer needs to continue from here."""
+        offsets = sorted([event.offset for lane in self._lanes.values() for event in lane.events])
+        return Cursor(self.position, tuple(offsets), self._number, dict(self.parked))
 
-    def is_done(self, offset: int) -> bool:
-        """Return whether the cursor says that an event is done."""
-        return offset < self._position and offset not in self.open
+    # Events come in.
 
-    def _drop_value(self, item: Item) -> None:
-        if item.stored is not None:
-            item.stored = None
-            self.held -= 1
+    def advance(self, segment: Segment) -> None:
+        """Take the events that were read at `position`."""
+        parked = self.parked
+        for event in segment.records:
+            record = event.record
+            if record.headers:
+                wanted, self._number = self._screen(event, self._number)
+                if not wanted:
+                    continue
+            if parked and (rest := parked.get(record.key)):
+                parked[record.key] = Parked(rest.offset, rest.count + 1, rest.number)
+            else:
+                self.add(event)
+        self.position = max(self.position, segment.next_offset)
 
+    def _screen(self, event: Stored, last: int) -> tuple[bool, int]:
+        """Return whether an event is for this group and no duplicate, and the greatest outbox number."""
+        number = number_of(event.record)
+        return not 0 < number <= last and header(event.record, ONLY) in self._groups, max(number, last)
 
-def covered(keys: Collection[str], prefix: str, progress: Progress) -> list[str]:
-    """Return the keys of records under `prefix` that the cursor makes unnecessary."""
-    return [key for key in keys if progress.is_done(int(key[len(prefix) :].partition("/")[0]))]
+    def add(self, event: Stored) -> None:
+        """Queue an event behind the others of its key, unless it was handled."""
+        if event.offset in self._handled:
+            self._handled.remove(event.offset)
+            return
+        record = event.record
+        self.count += 1
+        self._bytes += len(record.value)
+        key = (self._by_key and record.key) or (-1 if self._one_lane else event.offset)
+        lane = self._lanes.get(key)
+        if lane is None:
+            lane = self._lanes[key] = Lane(key, [event])
+            self.ready.append(lane)
+        else:
+            lane.events.append(event)
+            if not lane.busy:
+                self.release(lane)
+
+    # Events are handled.
+
+    def take_batch(self, most: int) -> dict[Lane, int]:
+        """Take ready lanes for up to `most` events; return how many of its first events each one gives."""
+        batch: dict[Lane, int] = {}
+        while most and self.ready and not self.ready[0].alone:
+            lane = self.ready.popleft()
+            batch[lane] = min(most, len(lane.events))
+            most -= batch[lane]
+        return batch or {self.ready.popleft(): 1}
+
+    def done(self, lane: Lane) -> None:
+        """Note that the first event of a lane is done."""
+        self.count -= 1
+        self._bytes -= len(lane.events.pop(0).record.value)
+        if lane.alone:
+            lane.alone -= 1
+            lane.failures = lane.outages = 0
+        if self.stuck:
+            self.stuck.pop(lane.key, None)
+
+    def fail(self, lane: Lane) -> None:
+        """Note that the first event of a lane will be tried again."""
+        lane.alone = lane.alone or 1
+        self.stuck[lane.key] = lane
+
+    def release(self, lane: Lane) -> None:
+        """Let the next event of a lane be handled, as soon as there is one."""
+        lane.busy = len(lane.events) > lane.staged and not (lane.alone and lane.staged)
+        if lane.busy:
+            self.ready.append(lane)
+        elif not lane.events:
+            del self._lanes[lane.key]
+
+    # Parking.
+
+    def park(self) -> None:
+        """Make room: forget the events that wait behind stuck ones."""
+        for key, lane in self.stuck.items():
+            waiting = lane.events[lane.staged + 1 :]
+            if not waiting or isinstance(key, int) or len(key) > _MAX_PARKED_KEY:
+                continue
+            if key in self.parked or len(self.parked) < _MAX_PARKED:
+                rest = self.parked.get(key) or Parked(self.position, 0, self._number)
+                first = next(filter(None, (number_of(each.record) for each in waiting)), rest.number + 1)
+                self.parked[key] = Parked(waiting[0].offset, rest.count + len(waiting), first - 1)
+                self.begun_below = max(self.begun_below, waiting[-1].offset + 1)
+                self.count -= len(waiting)
+                self._bytes -= sum(len(each.record.value) for each in waiting)
+                del lane.events[lane.staged + 1 :]
+
+    def resume_at(self) -> int | None:
+        """Return the offset from which to read parked events again, or None if no key is ready for that."""
+        return min((rest.offset for key, rest in self.parked.items() if key not in self._lanes), default=None)
+
+    def resume(self, offset: int, segment: Segment) -> None:
+        """Take the parked events among those that were read again at `offset`."""
+        end = min(self.position, segment.next_offset) if segment.next_offset > offset else self.position
+        resumed = {
+            key: rest
+            for key, rest in self.parked.items()
+            if offset <= rest.offset < end and key not in self.stuck
+        }
+        for event in segment.records:
+            rest = resumed.get(event.record.key)
+            if rest is not None and rest.offset <= event.offset < end:
+                wanted, number = self._screen(event, rest.number)
+                resumed[event.record.key] = Parked(rest.offset, max(0, rest.count - wanted), number)
+                if wanted:
+                    self.add(event)
+        for key, rest in resumed.items():
+            if end < self.position:
+                self.parked[key] = Parked(end, rest.count, rest.number)
+            else:
+                del self.parked[key]

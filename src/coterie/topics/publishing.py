@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
 from ..background import Background
-from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, NotFound
-from ..membership import MembershipBlock
+from ..context import CURRENT
+from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
 from ..ports import Log, Store
-from ..ports.log import Record, Stored
+from ..ports.log import Record, Stored, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
-from ..runtime import Retention, Runtime, ask
-from .events import ID, Event, encode, event_of, number_of
+from ..runtime import Retention, Runtime
+from ..state.fencing import commit_fenced, commit_step
+from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
+from .events import Event, event_of, number_of
 from .external import ExternalLog
-from .keys import RELAY, Keys
+from .keys import Keys
+from .outbox import Outbox
 from .positions import start_of
 from .progress import read_cursor
 from .subscription import Start, Subscription
@@ -27,23 +30,17 @@ from .subscription import Start, Subscription
 if TYPE_CHECKING:
     from .topic import Topic
 
-__all__ = ["IDS_S", "Publication", "Publisher", "relay_question"]
+__all__ = ["IDS_S", "Publication", "Publisher"]
 
 E = TypeVar("E")
 
 IDS_S = 86400.0
 """How long the ids of events are remembered."""
-_MOST_TOGETHER = 500
-_MOST_BYTES = 800_000
-"""How many events, and how many bytes, are appended at once."""
+_MAX_CHUNK_BYTES = 4 * 1024 * 1024
+"""So much of `publish_many` is in memory at a time."""
+_MAX_COMMIT_EVENTS = 100
 _READ = 500
 _HELD = 1000
-_LONGEST_S = 10 * 366 * 86400.0
-
-
-def relay_question(topic: str, partition: int) -> str:
-    """Return what a node is asked that there are events to relay."""
-    return f"relay {topic}/{partition}"
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -68,106 +65,137 @@ class Publisher:
         self._topic = topic
         self._keys = keys
         self._store: Store = runtime.ports.store
-        self._clock = runtime.ports.clock
         self._entropy = runtime.ports.entropy
         self._ids = Retention(self._store, IDS_S)
-        self._background = Background(runtime.ports.entropy.random)
+        self.outbox: Outbox = Outbox(runtime, keys, topic.name)
+        self.wake: Callable[[int], None] = self.outbox.wake
+        self._external = log if isinstance(log, ExternalLog) else None
+        self._observed = runtime.operations.observed("publish")
+        self._appenders: dict[int, Appender] = {}
+        self._turn = runtime.ports.entropy.randbelow(topic.partitions)
+        self._created = False
+        self._mismatch = ""
+        """What is wrong with the declared number of partitions, if anything."""
 
     async def create(self) -> None:
         """Create the topic in the Log, if it is not there."""
         try:
             await self.log.create(self.name, self._topic.partitions)
         except Conflict as error:
-            raise InvalidArgument(
-                f"{self._topic!r} is declared with {self._topic.partitions} partitions: {error}",
-                hint="the number of partitions cannot be changed: declare a new topic",
-            ) from error
+            raise self._wrong_partitions(str(error)) from error
+        self._created = True
+
+    def expect(self, partitions: int) -> None:
+        """Note how many partitions the nodes relay. A transaction cannot wait for the Log to say it."""
+        if partitions != self._topic.partitions and self._external is None:
+            self._mismatch = f"the nodes use {partitions}"
+
+    def _wrong_partitions(self, reason: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"{self._topic!r} is declared with {self._topic.partitions} partitions: {reason}",
+            hint="the number of partitions cannot be changed: declare a new topic",
+        )
 
     async def close(self) -> None:
-        """End what was begun in the background."""
-        await self._background.stop()
+        """Stop the work in the background."""
+        await asyncio.gather(self.outbox.close(), *(each.close() for each in self._appenders.values()))
 
     def partition_of(self, key: str) -> int:
-        """Return the partition of a key; without one, any."""
-        if isinstance(self.log, ExternalLog):
-            return self.log.partition_of(key)
-        count = self._topic.partitions
-        return zlib.crc32(key.encode()) % count if key else self._entropy.randbelow(count)
+        """Return the partition of a key. Events without a key go to each partition in turn."""
+        if self._external is not None:
+            return self._external.partition_of(key)
+        if key:
+            return zlib.crc32(key.encode()) % self._topic.partitions
+        self._turn = (self._turn + 1) % self._topic.partitions
+        return self._turn
 
-    async def publish(
-        self, topic: Topic[Any], events: Iterable[Record], *, id_: str = "", after_s: float = 0.0
-    ) -> None:
-        """Store events, and return when that is done."""
-        records = list(events)
+    def publish(self, record: Record, id_: str = "", after_s: float = 0.0) -> Awaitable[object]:
+        """Store one event."""
+        call = CURRENT.get()
+        if id_ or after_s or self._observed or call.execution is not None:
+            return self._publish((record,), id_, after_s)
+        call.acted = True
+        return self._queue(record).stored()
+
+    async def publish_many(self, records: Iterable[Record]) -> None:
+        """Store events, a part at a time."""
+        if CURRENT.get().execution is None:
+            parts = chunks(records, size_of, _MAX_CHUNK_BYTES)
+        else:
+            parts = chunks(records, size_of, MAX_APPEND_BYTES // 2, _MAX_COMMIT_EVENTS)
+        published = False
+        try:
+            for part in parts:
+                await self._publish(part, "", 0.0)
+                published = True
+        except CoterieError as error:
+            error.outcome = Outcome.UNKNOWN if published else error.outcome
+            raise
+
+    async def _publish(self, records: Sequence[Record], id_: str, after_s: float) -> None:
+        topic, call = self._topic, CURRENT.get()
         with self._runtime.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
-            await self._publish(records, id_, after_s)
+            if id_:
+                await self.publish_once(records[0], id_=id_, after_s=after_s)
+            elif after_s or call.execution is not None:  # As a step, it happens once in an execution.
+                puts, partitions = zip(*[self.stage(record, after_s) for record in records], strict=True)
+                await commit_step(self._store, Commit(puts), None, f"publish {topic.name}")
+                for partition in set(partitions):
+                    self.wake(partition)
+            else:
+                call.acted = True
+                await self._append_all(records)
 
-    async def _publish(self, events: Sequence[Record], id_: str, after_s: float) -> None:
-        if id_ or after_s:
-            for event in events:
-                await self.publish_once(event, id_=id_, after_s=after_s)
-            return
-        parts: dict[int, list[Record]] = {}
-        for event in events:
-            parts.setdefault(self.partition_of(event.key), []).append(event)
-        appending = (self._append(partition, records) for partition, records in parts.items())
-        await asyncio.gather(*appending)
+    # Straight to the Log.
+
+    def _queue(self, record: Record) -> Appender:
+        partition = self.partition_of(record.key)
+        appender = self._appenders.get(partition)
+        if appender is None:
+            name, most = f"partition {partition} of {self._topic!r}", self.log.guarantees.max_append_records
+            appender = self._appenders[partition] = Appender(name, partial(self._append, partition), most)
+        appender.add(record)
+        return appender
+
+    async def _append_all(self, records: Sequence[Record]) -> None:
+        try:
+            await asyncio.gather(*[each.stored() for each in dict.fromkeys(map(self._queue, records))])
+        except CoterieError as error:
+            error.outcome = Outcome.UNKNOWN if len(records) > 1 else error.outcome
+            raise
 
     async def _append(self, partition: int, records: Sequence[Record]) -> None:
-        for part in _parts(records, min(_MOST_TOGETHER, self.log.guarantees.max_append_records)):
-            try:
-                await self.log.append(self.name, partition, part)
-            except NotFound:  # No node has started yet.
-                await self.create()
-                await self.log.append(self.name, partition, part)
+        if not self._created:  # This also checks the number of partitions.
+            await self.create()
+        await self.log.append(self.name, partition, records)
 
-    async def publish_once(self, event: Record, *, id_: str = "", after_s: float = 0.0) -> bool:
-        """Publish an event by a commit to the Store, from where a relay takes it to the Log.
-
-        Returns false if one with this id was published within the last day.
-        """
-        put, partition = self.stage(event, after_s, id_)
-        if not id_:
-            await self._store.commit(Commit((put,)))
-        else:
-            known = self._keys.id(self._topic.name, id_)
-            while True:
-                lease = await self._ids.lease()
-                try:
-                    await self._store.commit(
-                        Commit((put, Put(known, b"", lease)), (), (Check(known, ABSENT),))
-                    )
-                    break
-                except Conflict:
-                    return False
-                except LeaseLost:
-                    self._ids.forget()
-        self.wake(partition)
-        return True
+    # Through the outbox.
 
     def stage(self, event: Record, after_s: float = 0.0, id_: str = "") -> tuple[Put, int]:
-        """Return the write that publishes an event, for a commit, and the partition that it is for."""
-        if not 0 <= after_s <= _LONGEST_S:
-            raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
-        partition, unique = self.partition_of(event.key), self._entropy.identifier()
-        event = Record(event.value, event.key, (*event.headers, (ID, id_ or unique)))
-        prefix = (self._keys.later if after_s else self._keys.outbox)(self._topic.name, partition)
-        due = self._clock.time() + after_s  # An import keeps only the order of the keys.
-        return Put(f"{prefix}{due:017.6f}/{unique}", encode(event)), partition
+        """Return the write that publishes an event, and its partition. `wake` that after the commit."""
+        if self._mismatch:
+            raise self._wrong_partitions(self._mismatch)
+        validate_records(
+            (event,), self.log.guarantees
+        )  # A record that the Log refuses would block the relay.
+        partition = self.partition_of(event.key)
+        return self.outbox.put(partition, event, after_s, id_), partition
 
-    def wake(self, partition: int) -> None:
-        """Tell the relay of a partition that there are events for it. If that fails, it finds them later."""
-        self._background.run(f"waking a relay of {self._topic.name}", lambda: self._wake(partition))
-
-    async def _wake(self, partition: int) -> None:
-        with suppress(CoterieError):
-            entry = await self._store.get(self._keys.owner(f"{RELAY}/{self._topic.name}", partition))
-            owner = "" if entry is None else entry.value.decode()
-            members = self._runtime.block(MembershipBlock).members
-            address = next((each.address for each in members if each.id == owner), "")
-            if address:
-                question = relay_question(self._topic.name, partition)
-                await ask(self._runtime.channels[address], question, bool, timeout_s=1.0)
+    async def publish_once(self, event: Record, *, id_: str, after_s: float = 0.0) -> bool:
+        """Publish an event; return false instead if one with this id was published within the last day."""
+        put, partition = self.stage(event, after_s, id_)
+        known = self._keys.id(self._topic.name, id_)
+        while True:
+            commit = Commit((put, Put(known, b"", await self._ids.lease())), (), (Check(known, ABSENT),))
+            try:
+                await commit_fenced(self._store, commit, None)
+            except LeaseLost:
+                self._ids.forget()
+            except Conflict:
+                return False
+            else:
+                self.wake(partition)
+                return True
 
     # For readers.
 
@@ -179,8 +207,7 @@ class Publisher:
             entry = await self._store.get(self._keys.cursor(subscription.name, partition))
             if entry is None:
                 return bounds.next - bounds.first
-            cursor = read_cursor(entry.value)
-            return max(0, bounds.next - cursor.position) + len(cursor.open)
+            return read_cursor(entry.value).lag(bounds.next)
 
         return sum(await asyncio.gather(*map(lag, range(self._topic.partitions))))
 
@@ -226,17 +253,3 @@ class _Reader:
             if not segment.records:
                 self._offset = max(self._offset, segment.next_offset)
                 await self._log.wait(*self._where, self._offset)
-
-
-def _parts(records: Sequence[Record], most: int) -> Iterator[Sequence[Record]]:
-    """Yield records in parts that can be appended at once."""
-    part: list[Record] = []
-    size = 0
-    for record in records:
-        if part and (len(part) >= most or size + len(record.value) > _MOST_BYTES):
-            yield part
-            part, size = [], 0
-        part.append(record)
-        size += len(record.value)
-    if part:
-        yield part

@@ -1,6 +1,4 @@
-"""`Relay`: looks after one partition of a topic, whoever subscribes.
-
-It takes events from the Store to the Log that commits have published, and deletes events that are too old.
+"""`Relay`: moves the events of one partition from the outbox to the Log, and enforces retention.
 
 Each event gets a number, without gaps, in a commit before it is appended. If the relay dies after that, the
 next one appends the same events again under the same numbers, and readers skip what is not above the last
@@ -11,16 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from ..background import wait_at_most
 from ..codec import record_decoder
 from ..ports.store import Commit, Entry, Put
-from ..runtime import read_all
+from ..runtime import Runtime
+from .appending import MAX_APPEND_BYTES, chunks
 from .events import NUMBER, encode, read_outgoing, with_header
+from .keys import Keys
+from .outbox import Outbox
 from .positions import find_time
 
 if TYPE_CHECKING:
@@ -28,14 +29,12 @@ if TYPE_CHECKING:
     from .publishing import Publisher
     from .topic import Topic
 
-__all__ = ["Relay"]
+__all__ = ["Relay", "sweep"]
 
-_LOOK_S = 5.0
-"""How often it looks for events, if nobody tells it of some."""
+_SWEEP_S = 5.0
 _TRIM_S = 60.0
-_MOST_TOGETHER = 50
-"""How many events are taken at once: each is a key of a commit, and of the next one."""
-_MOST_BYTES = 800_000
+_MAX_EVENTS = 100
+"""How many events are moved at once. The next commit deletes their keys."""
 
 
 class _Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,7 +53,7 @@ _read_plan: Callable[[bytes], _Plan] = record_decoder(_Plan, "events on their wa
 
 
 class Relay:
-    """Keeps the partition that `owner` owns."""
+    """Relays for the partition that `owner` owns."""
 
     def __init__(self, owner: Ownership, topic: Topic[Any], publisher: Publisher) -> None:
         runtime, keys = owner.groups.runtime, owner.groups.keys
@@ -67,57 +66,69 @@ class Relay:
         self._later = keys.later(topic.name, owner.partition)
         self._relay = keys.relay(topic.name, owner.partition)
         self._told = asyncio.Event()
-
-    def wake(self) -> bool:
-        """Look for events at once."""
-        self._told.set()
-        return True
+        self._trim_at = math.inf if topic.at else 0.0
 
     async def finish(self, within_s: float) -> None:
-        """Nothing: the next relay goes on wherever this one stops."""
+        """Do nothing: the next relay continues wherever this one stops."""
 
     async def run(self) -> None:
-        """Keep the partition until cancelled."""
+        """Relay events until cancelled."""
+        relays = self._publisher.outbox.relays
+        relays[self._owner.partition] = self._told.set
+        try:
+            await self._run()
+        finally:
+            del relays[self._owner.partition]
+
+    async def _run(self) -> NoReturn:
+        await self._owner.settle()
         entry = await self._store.get(self._relay)
         plan = _Plan() if entry is None else _read_plan(entry.value)
         if plan.keys:  # The last relay may have died before it had appended them.
             found = await asyncio.gather(*map(self._store.get, plan.keys))
             await self._append(plan, [each for each in found if each is not None])
-        trim_at = 0.0
+            plan = await self._next_plan(plan, ())
         while True:
             self._told.clear()
             now = self._clock.time()
-            waiting, next_due = await self._waiting(plan, now)
-            for part in _parts(waiting):
-                following = _Plan(plan.next, tuple(entry.key for entry in part))
-                await self._owner.commit(Commit((Put(self._relay, encode(following)),), plan.keys))
-                plan = following
+            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due(now))
+            for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, _MAX_EVENTS):
+                plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
             if plan.keys:
-                following = _Plan(plan.next)
-                await self._owner.commit(Commit((Put(self._relay, encode(following)),), plan.keys))
-                plan = following
-                continue
-            if now >= trim_at and not self._topic.at:
+                plan = await self._next_plan(plan, ())
+            if now >= self._trim_at:
+                self._trim_at = now + min(_TRIM_S, self._topic.retention_s)
                 await self._trim(now - self._topic.retention_s)
-                trim_at = now + _TRIM_S
-            await wait_at_most(self._told, max(0.0, min(_LOOK_S, next_due - self._clock.time())))
+            await wait_at_most(self._told, min(_TRIM_S, min(next_due, self._trim_at) - self._clock.time()))
 
-    async def _waiting(self, plan: _Plan, now: float) -> tuple[list[Entry], float]:
-        """Return events for the Log, in the order of their commits, and when the next one is due."""
-        entries = await read_all(self._store, self._outbox)
-        next_due, after, more = math.inf, "", True
-        while more and next_due == math.inf:
-            page = await self._store.scan(self._later, after=after, limit=100)
-            for entry in page.entries:
-                due = float(entry.key[len(self._later) :].partition("/")[0])
-                if due > now:
-                    next_due = due
-                    break
-                entries.append(entry)
-            after, more = page.entries[-1].key if page.entries else "", page.more
-        taken = set(plan.keys)
-        return sorted((each for each in entries if each.key not in taken), key=_order), next_due
+    async def _next_plan(self, appended: _Plan, entries: Sequence[Entry]) -> _Plan:
+        """Number `entries`, and delete the events of the last plan from the outbox."""
+        plan = _Plan(appended.next, tuple(entry.key for entry in entries))
+        await self._owner.commit(Commit((Put(self._relay, encode(plan)),), appended.keys))
+        return plan
+
+    async def _waiting(self) -> list[Entry]:
+        """Return the events in the outbox, in the order of their commits."""
+        page = await self._store.scan(self._outbox)
+        entries = list(page.entries)
+        # Later pages are read later. An event committed meanwhile may follow one that an earlier page lacks.
+        newest = max((page.revision, *(each.version for each in entries)))
+        while page.more:
+            page = await self._store.scan(self._outbox, after=page.entries[-1].key)
+            entries += [each for each in page.entries if each.version <= newest]
+            self._told.set()
+        return sorted(entries, key=_order)
+
+    async def _due(self, now: float) -> tuple[list[Entry], float]:
+        """Return the first delayed events that are due, and when the next one is."""
+        page = await self._store.scan(self._later, limit=1)
+        if page.more and _due_at(page.entries[0]) <= now:
+            page = await self._store.scan(self._later, limit=_MAX_EVENTS)
+        for count, entry in enumerate(page.entries):
+            if _due_at(entry) > now:
+                return list(page.entries[:count]), _due_at(entry)
+        return list(page.entries), now if page.more else math.inf
 
     async def _append(self, plan: _Plan, entries: Sequence[Entry]) -> None:
         numbers = {key: plan.first + place for place, key in enumerate(plan.keys)}
@@ -144,14 +155,22 @@ def _order(entry: Entry) -> tuple[int, str]:
     return entry.version, entry.key
 
 
-def _parts(entries: Sequence[Entry]) -> list[list[Entry]]:
-    """Return entries in parts that one append can hold."""
-    parts: list[list[Entry]] = []
-    size = 0
-    for entry in entries:
-        size += len(entry.value)
-        if not parts or len(parts[-1]) >= _MOST_TOGETHER or size > _MOST_BYTES:
-            parts.append([])
-            size = len(entry.value)
-        parts[-1].append(entry)
-    return parts
+def _due_at(entry: Entry) -> float:
+    return float(entry.key.rsplit("/", 2)[1])
+
+
+async def sweep(runtime: Runtime, keys: Keys, outboxes: Mapping[str, Outbox]) -> NoReturn:
+    """Wake the relays of this node that have events and were not told, until cancelled.
+
+    It reads the first event of each outbox that has any. So idle partitions cost nothing.
+    """
+    ports = runtime.ports
+    while True:
+        await asyncio.sleep(_SWEEP_S)
+        for prefix in (f"{keys.all}out/", f"{keys.all}later/"):
+            after = ""
+            while entries := (await ports.store.scan(prefix, after=after, limit=1)).entries:
+                topic, partition, _ = entries[0].key[len(prefix) :].split("/", 2)
+                after = f"{prefix}{topic}/{partition}/~"
+                if topic in outboxes and (wake := outboxes[topic].relays.get(int(partition))):
+                    wake()

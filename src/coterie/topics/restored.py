@@ -42,4 +42,5 @@ async def forget_lost(journal: Journal, owner: Ownership, cursor: Cursor, end: i
     journal.keys.clear()
     journal.forget()
     still_open = tuple(offset for offset in cursor.open if offset < end)
-    return msgspec.structs.replace(cursor, position=min(cursor.position, end), open=still_open)
+    parked = {key: rest for key, rest in cursor.parked.items() if rest.offset < end}
+    return Cursor(min(cursor.position, end), still_open, cursor.number, parked)

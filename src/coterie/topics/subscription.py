@@ -4,26 +4,44 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeAlias, TypedDict, TypeVar, overload
 
 from ..errors import InvalidConfiguration
 from ..resilience import Retry
 from ..runtime import checked_function, checked_name
 from ..state import Transaction, Transactional
+from .positions import Start, checked_start
+from .progress import Order
 
 if TYPE_CHECKING:
     from .topic import Topic
 
-__all__ = ["Start", "Subscribing", "Subscription"]
+__all__ = ["Options", "Start", "Subscribing", "Subscription"]
 
 E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
 
-Start: TypeAlias = Literal["earliest", "latest"] | datetime
-"""Where a new group begins: at the oldest event, behind the latest, or at a time."""
+Gives: TypeAlias = Literal["value", "event", "batch", "events"]
+"""What a handler gets: a value, an `Event`, a list of values, or `Event`s in the order of their partition."""
 
 _MOST_AT_ONCE = 1000
+_RETRY = Retry(attempts=5, base_s=0.1, longest_s=30.0)
+
+
+class Options(TypedDict, Generic[E], total=False):
+    """The options that `subscribe`, `subscribe_events` and `subscribe_many` have in common."""
+
+    start: Start
+    """Where a new group begins; `"earliest"` by default. A group that exists continues where it was."""
+    retry: Retry
+    """How often a failing event is tried, and the pauses between. Five attempts by default."""
+    dead_letter: Topic[E] | bool
+    """Where an event goes after its last attempt. `True`, the default, is the topic's own `dead_letters`.
+    With `False` it is never given up, and the later events of its key wait for it."""
+    timeout_s: float
+    """A handler that takes longer is cancelled, which is a failed attempt. 300 by default; may be `inf`."""
+    handover_s: float
+    """How long a running handler may take when its partition moves to another node. 1 by default."""
 
 
 class Subscribing(Protocol[E_co]):
@@ -44,11 +62,14 @@ class Subscription(Generic[E]):
         group: str,
         handler: Callable[..., Awaitable[None]],
         *,
-        start: Start,
-        ordered: bool,
-        concurrency: int,
-        retry: Retry,
-        gives: Literal["value", "event", "batch", "events"],
+        gives: Gives,
+        start: Start = "earliest",
+        retry: Retry = _RETRY,
+        dead_letter: Topic[E] | bool = True,
+        timeout_s: float = 300.0,
+        handover_s: float = 1.0,
+        ordered: bool = True,
+        concurrency: int = 1,
         most: int = 1,
         within_s: float = 0.0,
     ) -> None:
@@ -65,17 +86,22 @@ class Subscription(Generic[E]):
             raise InvalidConfiguration(
                 f"a handler gets 1 to {_MOST_AT_ONCE} events within up to 60 s: not {most!r}, {within_s!r}"
             )
-        if isinstance(start, datetime) and start.tzinfo is None:
-            raise InvalidConfiguration(f"the time {start} has no time zone", hint="datetime.now(UTC) has one")
-        if start not in {"earliest", "latest"} and not isinstance(start, datetime):
-            raise InvalidConfiguration(f'a group starts at "earliest", "latest" or a time, not at {start!r}')
-        self.start: Start = start
+        if not (timeout_s > 0 and 0 <= handover_s < float("inf")):
+            raise InvalidConfiguration(
+                f"timeout_s must be above 0, and handover_s 0 or more: not {timeout_s!r}, {handover_s!r}"
+            )
+        self.start: Start = checked_start(start, topic)
+        self.gives: Gives = gives
+        self.batches: bool = gives in {"batch", "events"}
         self.ordered: bool = ordered
-        self.concurrency: int = 1 if gives == "batch" else concurrency
+        self.order: Order = "partition" if gives == "events" else "key" if ordered else "none"
+        self.delegates: bool = not ordered
+        """Whether nodes without a partition help the owners."""
+        self.concurrency: int = 1 if self.batches else concurrency
         self.retry: Retry = retry
-        self.dead_letter: Topic[E] | None = topic.dead_letters
-        self.timeout_s: float = 300.0
-        self.gives: Literal["value", "event", "batch", "events"] = gives
+        self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
+        self.timeout_s: float = timeout_s
+        self.handover_s: float = handover_s
         self.most: int = most
         self.within_s: float = within_s
         self.handler: Callable[..., Awaitable[None]] = handler
@@ -99,3 +125,14 @@ class Subscription(Generic[E]):
     async def lag(self) -> int:
         """Return how many events the group has yet to handle, about."""
         return await self.topic.binding().lag(self)
+
+
+def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | None:
+    if isinstance(given, bool):
+        return topic.dead_letters if given and not topic.holds_dead_letters else None
+    if given is topic or not topic.is_like(given):
+        raise InvalidConfiguration(
+            f"the dead letters of {topic!r} cannot go to {given!r}",
+            hint="dead_letter= takes True, False, or another topic of the app with the same type and format",
+        )
+    return given

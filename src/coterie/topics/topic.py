@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast
 from urllib.parse import urlsplit
 
 from ..codec import UNENCODABLE, Codec, codec_for, type_name
@@ -13,12 +13,11 @@ from ..context import current
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning
 from ..ports.external import TOMBSTONE, as_text
 from ..ports.log import Record
-from ..ports.store import Put
-from ..resilience import Retry
+from ..ports.store import Put, validate_key
 from ..runtime import checked_name
 from .events import Event, escaped
 from .formats import Format, Json, MessagePack, when_ready
-from .subscription import Start, Subscribing, Subscription
+from .subscription import Options, Start, Subscribing, Subscription
 
 if TYPE_CHECKING:
     from .publishing import Publisher
@@ -29,7 +28,6 @@ E = TypeVar("E")
 
 GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 
-RETRY = Retry(attempts=5, base_s=0.1, longest_s=30.0)
 _MOST_BYTES = 900_000
 _MOST_HEADER_BYTES = 32_000
 _MOST_PARTITIONS = 1024
@@ -71,6 +69,7 @@ class Topic(Generic[E]):
         self.has_keys: bool = key is not None or bool(at)
         self._key = key
         self._subscribe = subscribe
+        self.holds_dead_letters: bool = False
 
     def __repr__(self) -> str:
         return f"<topic {self.name}>"
@@ -78,7 +77,7 @@ class Topic(Generic[E]):
     @functools.cached_property
     def dead_letters(self) -> Topic[E]:
         """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
-        return Topic(
+        letters = Topic(
             f"{self.name}{_DEAD}",
             self.type,
             key=self._key,
@@ -87,6 +86,12 @@ class Topic(Generic[E]):
             subscribe=self._subscribe,
             format=self.format,
         )
+        letters.holds_dead_letters = True
+        return letters
+
+    def is_like(self, other: object) -> bool:
+        """Return whether `other` is a topic that can hold the records of this one."""
+        return isinstance(other, Topic) and (other.type, type(other.format)) == (self.type, type(self.format))
 
     @property
     def with_dead_letters(self) -> tuple[Topic[E], Topic[E]]:
@@ -118,12 +123,12 @@ class Topic(Generic[E]):
         topic, the event `None` is a tombstone.
         """
         outgoing = await when_ready(self.outgoing, event, key, headers)
-        await self.binding().publish(self, [outgoing], id_=id, after_s=after_s)
+        await self.binding().publish(outgoing, id, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
         await self.format.prepare()
-        await self.binding().publish(self, map(self.outgoing, events))
+        await self.binding().publish_many(map(self.outgoing, events))
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
@@ -146,6 +151,8 @@ class Topic(Generic[E]):
             raise InvalidArgument(
                 f"the key of an event must be text of up to 200 characters, not {key!r:.60}"
             )
+        if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
+            validate_key(key, _MOST_BYTES)
         return Record(value, key, _merged(own, headers) if headers else tuple(own.items()))
 
     def decode(self, record: Record) -> E:
@@ -171,67 +178,40 @@ class Topic(Generic[E]):
             yield event
 
     def subscribe(
-        self,
-        *,
-        group: str,
-        start: Start = "earliest",
-        ordered: bool = True,
-        concurrency: int = 64,
-        retry: Retry = RETRY,
+        self, *, group: str, ordered: bool = True, concurrency: int = 64, **options: Unpack[Options[E]]
     ) -> Subscribing[E]:
-        """Make an `async def` function the handler of each event, once for each `group`.
+        """Make an `async def` function the handler of `group`. Each group gets each event.
 
-        The nodes share the partitions. If a node dies, others take over within its lease. Events with the
-        same key are handled in their order, unless not `ordered`. A handler may run again for the same event,
-        also on another node; what it writes through maps happens once. If it takes a second argument, a
-        transaction, then what that writes and publishes happens exactly once.
+        The nodes share the partitions, and run up to `concurrency` handlers for each. Events with the same
+        key are handled in order. If not `ordered`, they are not, and nodes without a partition help, too.
 
-        An event whose handler fails is tried again, as `retry` says, and goes to the dead letters after that.
-        Meanwhile only events with its key wait. While the engine does not answer, events wait without bound.
+        A handler may run again for the same event, but what it writes to maps and publishes happens once.
+        If it takes a transaction as its second argument, these effects are also atomic.
+
+        A failing event is retried and then goes to the dead letters. Meanwhile only its key waits.
+        `Unavailable`, `Overloaded` and `DeadlineExceeded` are outages, and are retried without limit.
+        The options are `start`, `retry`, `dead_letter`, `timeout_s` and `handover_s`: see `Options`.
         """
-        return self._subscribing(
-            "value", group=group, start=start, ordered=ordered, concurrency=concurrency, retry=retry
-        )
+        return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 
     def subscribe_events(
-        self,
-        *,
-        group: str,
-        start: Start = "earliest",
-        ordered: bool = True,
-        concurrency: int = 64,
-        retry: Retry = RETRY,
+        self, *, group: str, ordered: bool = True, concurrency: int = 64, **options: Unpack[Options[E]]
     ) -> Subscribing[Event[E]]:
-        """As `subscribe`, for a handler that gets the whole `Event`, with key, time and attempt."""
-        return cast(
-            "Subscribing[Event[E]]",
-            self._subscribing(
-                "event", group=group, start=start, ordered=ordered, concurrency=concurrency, retry=retry
-            ),
-        )
+        """Like `subscribe`, for a handler that gets the whole `Event`, with its key, time and attempt."""
+        return self._subscribing("event", group=group, ordered=ordered, concurrency=concurrency, **options)
 
     def subscribe_many(
-        self,
-        *,
-        group: str,
-        start: Start = "earliest",
-        most: int = 100,
-        within_s: float = 0.05,
-        retry: Retry = RETRY,
+        self, *, group: str, most: int = 100, within_s: float = 0.05, **options: Unpack[Options[E]]
     ) -> Subscribing[Sequence[E]]:
-        """As `subscribe`, for a handler that gets up to `most` events of a partition at once.
+        """Like `subscribe`, for a handler that gets up to `most` events of a partition at once.
 
-        It waits for more of them for up to `within_s`. If it fails for good, it gets each event alone, so
-        that only the bad one goes to the dead letters.
+        A batch waits up to `within_s` to fill. If it fails, the handler gets each event alone, so that only
+        the bad one goes to the dead letters. Events may come again in a different batch: so only what the
+        handler does through its transaction happens once.
         """
-        return cast(
-            "Subscribing[Sequence[E]]",
-            self._subscribing("batch", group=group, start=start, most=most, within_s=within_s, retry=retry),
-        )
+        return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
-    def _subscribing(self, gives: Any, **options: Any) -> Subscribing[E]:
-        options = {"ordered": True, "concurrency": 1} | options
-
+    def _subscribing(self, gives: Any, **options: Any) -> Subscribing[Any]:
         def subscribe(handler: Any) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
             self._subscribe(subscription)

@@ -21,7 +21,7 @@ from coterie.runtime import Journal
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.topics import consumer, groups, progress, publishing
+from coterie.topics import checkpoints, groups, progress
 from coterie.topics.progress import Cursor
 
 NODES = ("a", "b", "c")
@@ -128,17 +128,17 @@ def no_owner() -> None:
 def no_record() -> None:
     """The commit of a handler does not say that its event is done."""
     Journal.conditions = lambda self, key: self.owner  # type: ignore[assignment,method-assign]
-    consumer.Consumer._handled = lambda self, records: set()  # type: ignore[assignment,method-assign]
+    checkpoints.Checkpoint._handled = lambda self: asyncio.sleep(0, set())  # type: ignore[assignment,method-assign]
 
 
 def no_numbers() -> None:
     """Readers do not notice that a keeper has written events twice."""
-    consumer.number_of = publishing.number_of = lambda record: 0  # type: ignore[attr-defined]
+    progress.number_of = lambda record: 0  # type: ignore[attr-defined]
 
 
 def forgets_open() -> None:
     """The cursor passes events that are still under way."""
-    progress.Progress.cursor = lambda self: Cursor(self._position, (), self._number)  # type: ignore[method-assign]
+    progress.Progress.cursor = lambda self: Cursor(self.position, (), self._number)  # type: ignore[method-assign]
 
 
 MUTANTS: dict[str, Callable[[], None]] = {

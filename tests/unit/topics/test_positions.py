@@ -76,7 +76,7 @@ async def check_restored_log(*, saved: bool) -> None:
         groups = running.runtime.block(TopicBlock)._groups
         assert groups is not None
         async with asyncio.timeout(60):
-            while sum(getattr(owner.worker, "_begun", False) for owner in groups.owned.values()) < 2:
+            while sum(bool(getattr(owner.worker, "progress", None)) for owner in groups.owned.values()) < 2:
                 await asyncio.sleep(0.01)
         await orders.publish_many(range(10, 20))
         await until_sold(range(20))
@@ -97,7 +97,7 @@ async def test_a_group_that_trusts_its_position_is_caught(
     async def keep(_journal: object, _owner: object, cursor: object, _end: int) -> object:
         return cursor
 
-    monkeypatch.setattr("coterie.topics.consumer.forget_lost", keep)
+    monkeypatch.setattr("coterie.topics.checkpoints.forget_lost", keep)
     monkeypatch.setattr(f"{__name__}.LONGEST_S", 3.0)
     with pytest.raises((AssertionError, TimeoutError)):
         await check_restored_log(saved=saved)

@@ -1,0 +1,130 @@
+"""`Fetcher`: reads a partition ahead of its handlers, as far as there is room in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+from ..ports.log import Segment
+from .handling import Handler
+from .progress import MAX_BYTES, Progress
+from .publishing import Publisher
+
+__all__ = ["Fetcher"]
+
+_log = logging.getLogger("coterie.topics")
+
+_FIRST_READ = 8
+_MAX_READ = 500
+_MIN_RETENTION_S = 1.0
+
+
+class Fetcher:
+    """Adds the events of a partition to `progress`, and calls `fetched` after each read."""
+
+    def __init__(
+        self,
+        publisher: Publisher,
+        partition: int,
+        progress: Progress,
+        handler: Handler,
+        fetched: Callable[[], None],
+    ) -> None:
+        self._log = publisher.log
+        self._where = publisher.name, partition
+        self._progress = progress
+        self._handler = handler
+        self._fetched = fetched
+        self._limit = _FIRST_READ
+        self._time = asyncio.get_running_loop().time
+        self._safe_until = 0.0
+        """Until then, retention cannot overtake `follow`: it has just seen the end of the partition."""
+        self._room, self._resumable = asyncio.Event(), asyncio.Event()
+
+    def wake(self) -> None:
+        """Check whether there is room now: events are done, or stuck."""
+        self._room.set()
+        if self._progress.parked:
+            self._resumable.set()
+
+    async def reload(self, offsets: Sequence[int]) -> None:
+        """Read the events that were open under the last owner. `offsets` are sorted."""
+        missing, index = set(offsets), 0
+        while index < len(offsets):
+            segment = await self._read(offsets[index])
+            for event in segment.records:
+                if event.offset in missing:
+                    missing.remove(event.offset)
+                    self._progress.add(event)
+            index = bisect_left(offsets, segment.next_offset, index + 1)
+        self._report_lost(len(missing))
+
+    async def follow(self) -> NoReturn:
+        """Read new events, until cancelled."""
+        progress = self._progress
+        while True:
+            while not self._has_room(1):
+                self._room.clear()
+                await self._room.wait()
+            offset, limit, began = progress.position, self._limit, self._time()
+            segment = await self._read(offset)
+            if self._time() >= self._safe_until:
+                segment = await self._check_gap(offset, segment)
+            progress.advance(segment)
+            self._fetched()
+            if len(segment.records) < limit:
+                self._safe_until = began + _MIN_RETENTION_S
+                await self._log.wait(*self._where, progress.position)
+            else:
+                self._safe_until = 0.0
+                await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
+
+    async def resume(self) -> NoReturn:
+        """Read the events of parked keys again when they are no longer stuck, until cancelled."""
+        while True:
+            self._resumable.clear()
+            offset = self._progress.resume_at()
+            # With a larger share of memory than `follow`, so that new events cannot crowd these out.
+            if offset is None or not self._has_room(2):
+                await self._resumable.wait()
+            else:
+                self._progress.resume(offset, await self._check_gap(offset, await self._read(offset)))
+                self._fetched()
+                await asyncio.sleep(0)
+
+    def _has_room(self, load: float) -> bool:
+        if self._progress.load < load:
+            return True
+        self._progress.park()
+        return self._progress.load < load
+
+    async def _read(self, offset: int) -> Segment:
+        """Read a segment. The Log limits reads by count, so the size of these events sets the next limit."""
+        segment = await self._log.read(*self._where, offset, limit=self._limit)
+        if segment.records:
+            largest = max([len(each.record.value) for each in segment.records])
+            self._limit = min(_MAX_READ, 1 + MAX_BYTES // 2 // (1 + largest))
+        return segment
+
+    async def _check_gap(self, offset: int, segment: Segment) -> Segment:
+        """Report events that retention has deleted at `offset`; return the segment, which skips them."""
+        if segment.records and segment.records[0].offset == offset:
+            return segment
+        first = (await self._log.bounds(*self._where)).first  # Some engines have harmless gaps.
+        if segment.records:
+            self._report_lost(min(first, segment.records[0].offset) - offset)
+            return segment
+        self._report_lost(first - offset)
+        return Segment((), max(first, segment.next_offset))
+
+    def _report_lost(self, count: int) -> None:
+        if count > 0:
+            self._handler.count("lost", count)
+            _log.error(
+                "%s: retention deleted up to %d events of partition %d before they were handled. The group "
+                "continues with the oldest one left. Raise retention_s, or handle events faster",
+                self._handler.subscription.name, count, self._where[1],
+            )  # fmt: skip
