@@ -145,8 +145,8 @@ async def answer(ask: Callable[[], Awaitable[T]]) -> T:
 
 async def _client(engine: StandIn, versions: tuple[int, ...], duration_s: float) -> None:
     program = Program(versions[-1])
-    async with connected(engine, program.app), asyncio.TaskGroup() as tasks:
-        reading = tasks.create_task(program.read_totals())
+    async with connected(engine, program.app):
+        reading = asyncio.create_task(program.read_totals())
         senders = (("sales", 0), ("sales", 1), ("refunds", 0))
         first, second, refunds = await asyncio.gather(*(program.send(*each, duration_s) for each in senders))
         expected = program.expected(first + second, refunds, versions[-1])
@@ -158,7 +158,8 @@ async def _client(engine: StandIn, versions: tuple[int, ...], duration_s: float)
             if found == expected:
                 break
         assert found == expected, f"these differ: {sorted(found.items() ^ expected.items())}"
-        reading.cancel()
+        if not reading.cancel():
+            reading.result()
 
 
 def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Callable[[World], Any]:

@@ -23,6 +23,7 @@ CHANGES = {
     "causal": ("write", 1, None),
     "convergence": ("write", 1, None),
     "workflow": ("run", ["a"], "done"),
+    "topic": ("publish", [1], None),
 }
 READS = {
     "set": ("read", None, []),
@@ -33,6 +34,7 @@ READS = {
     "append": ("txn", [["r", "x", None]], [["r", "x", []]]),
     "bank": ("read", None, {"a": 5}),
     "workflow": ("read", None, {"did": [], "calls": []}),
+    "topic": ("drain", None, []),
 }
 
 
