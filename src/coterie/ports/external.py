@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NoReturn, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from .log import Bounds, LogGuarantees, Record, Segment
 
@@ -77,7 +77,7 @@ class ExternalTopic(Protocol):
 class GroupMember(Protocol):
     """A member of one of the broker's own consumer groups. It gets partitions, and reads nothing itself."""
 
-    async def run(self, rebalance: Rebalance) -> NoReturn:
+    async def run(self, rebalance: Rebalance) -> None:
         """Join the group, and stay in it until cancelled. It may be called again after an error."""
         ...
 

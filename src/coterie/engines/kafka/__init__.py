@@ -10,6 +10,7 @@ ENGINE = EngineDescriptor(
     name="kafka",
     aliases=("kafkas",),
     open="coterie.engines.kafka.engine:open_engine",
+    open_topic="coterie.engines.kafka.external:open_topic",
     guarantees="coterie.engines.kafka.guarantees:CONFIGURATIONS",
     requirement="coterie[kafka]",
     servers={"kafka": "coterie.testing.lab.kafka:Kafka"},

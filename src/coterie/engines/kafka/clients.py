@@ -7,19 +7,21 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
+from msgspec.structs import astuple
 
 from ...errors import Outcome, Unavailable
+from ...ports.external import TOMBSTONE, as_bytes, as_text
 from ...ports.log import Bounds, Record, Segment, Stored
 from .config import KafkaConfig, Options
-from .refusals import refusal
+from .errors import END_OF_PARTITION, translated
 
-__all__ = ["MAX_BATCH_BYTES", "Appender", "Place", "Reader"]
+__all__ = ["MAX_BATCH_BYTES", "Appender", "Place", "Reader", "new_consumer", "stored_of"]
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """The limit of what is appended together, as Kafka counts it."""
 _MAX_SEGMENT_BYTES = 4 * 1024 * 1024
 _LOOK_S = 0.2
-"""How long a thread waits before it looks whether it must end."""
+"""How long a thread waits before it checks whether it must stop."""
 
 Place = tuple[str, int]
 """A topic, as Kafka calls it, and the number of a partition."""
@@ -50,6 +52,8 @@ class Appender:
         self.stopped: bool = False
         self._server = config.server_name
         self._producer = Producer({**config.options, **self.SETTINGS})
+        self._external = config.external
+        self._known: set[Place] = set()
 
     def append(self, place: Place, records: Sequence[Record], timeout_s: float) -> int:
         """Append `records` as one batch, and return the offset of the first."""
@@ -59,26 +63,36 @@ class Appender:
         def report(error: KafkaError | None, message: Message) -> None:
             reports.append((error, message.offset()))
 
+        until, produce, ends = time.monotonic() + timeout_s, self._producer.produce, {0, len(records) - 1}
         try:
-            for record in records:
-                self._producer.produce(
-                    topic,
-                    record.value,
-                    record.key or None,
-                    partition,
-                    on_delivery=report,
-                    headers=list(record.headers),
-                )
+            self._look_up(place, timeout_s)
+            for index, record in enumerate(records):
+                value, key, headers = _external_fields(record) if self._external else astuple(record)
+                callback = report if index in ends else None
+                if headers:
+                    produce(topic, value, key or None, partition, callback, headers=list(headers))
+                else:
+                    produce(topic, value, key or None, partition, callback)
         except KafkaException as error:  # Nothing was sent yet.
-            raise refusal(error.args[0], self._server, Outcome.NOT_APPLIED) from error
-        until = time.monotonic() + timeout_s
+            raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
         while self._producer.flush(_LOOK_S):
             if self.stopped or time.monotonic() > until:
                 raise Unavailable(f"Kafka at {self._server} has not acknowledged an append in time")
-        failure, offset = reports[0]
+        (failure, first), (last_failure, last) = reports[0], reports[-1]
         if failure is not None:
-            raise refusal(failure, self._server)
-        return offset
+            raise translated(failure, self._server)
+        if last_failure is not None or last - first != len(records) - 1:
+            raise Unavailable(f"Kafka at {self._server} has not stored an append as one batch")
+        return first
+
+    def _look_up(self, place: Place, timeout_s: float) -> None:
+        """Fetch the metadata of a partition before the first append to it.
+
+        Without it, librdkafka would move the records to their partition one by one during the flush.
+        """
+        if place not in self._known:
+            self._producer.list_topics(place[0], timeout=min(max(timeout_s, _LOOK_S), 3.0))
+            self._known.add(place)
 
     def close(self) -> None:
         self._producer.purge()
@@ -91,36 +105,18 @@ class Reader:
     def __init__(self, config: KafkaConfig) -> None:
         self.stopped: bool = False
         self._server = config.server_name
-        self._consumer = Consumer(
-            {
-                **config.options,
-                "group.id": "coterie",  # The library wants one.
-                "enable.auto.commit": False,
-                "auto.offset.reset": "error",
-                "enable.partition.eof": True,
-                "fetch.wait.max.ms": 0,  # The broker answers at once, also if there is nothing new.
-                "fetch.message.max.bytes": 256 * 1024,
-            }
-        )
+        self._external = config.external
+        self._consumer = new_consumer(config, wait_ms=0)
 
     def read(self, place: Place, offset: int, limit: int, timeout_s: float) -> Segment:
-        """Return up to `limit` records from `offset` on, or from the oldest on if that one was trimmed."""
-        until = time.monotonic() + timeout_s
-        while True:
-            self._consumer.assign([TopicPartition(*place, offset)])
-            try:
-                records = self._read(limit, until)
-            finally:
-                self._consumer.unassign()
-            if records is not None:
-                return Segment(tuple(records), records[-1].offset + 1 if records else offset)
-            bounds = self.bounds(place, timeout_s)
-            if offset >= bounds.next:
-                return Segment((), offset)
-            offset = bounds.first
+        """Return up to `limit` records from `offset` on, which is within the bounds of the partition."""
+        self._consumer.assign([TopicPartition(*place, offset)])
+        try:
+            return self._read(offset, limit, time.monotonic() + timeout_s)
+        finally:
+            self._consumer.unassign()
 
-    def _read(self, limit: int, until: float) -> list[Stored] | None:
-        """Return what there is up to the end; None if the partition has no such offset."""
+    def _read(self, offset: int, limit: int, until: float) -> Segment:
         found: list[Stored] = []
         size = 0
         while len(found) < limit and size < _MAX_SEGMENT_BYTES:
@@ -129,37 +125,62 @@ class Reader:
                 if self.stopped or time.monotonic() > until:
                     raise Unavailable(f"Kafka at {self._server} does not answer", outcome=Outcome.NOT_APPLIED)
                 continue
-            # The others that have come with it.
-            more = self._consumer.consume(limit - len(found) - 1, 0) if len(found) + 1 < limit else []
-            for each in (message, *more):
-                error = each.error()
-                if error is None:
-                    found.append(_stored(each))
-                    size += len(found[-1].record.value)
-                elif error.code() == KafkaError._PARTITION_EOF:  # noqa: SLF001
-                    return found
-                elif error.code() == KafkaError._AUTO_OFFSET_RESET:  # noqa: SLF001
-                    return None
-                else:
-                    raise refusal(error, self._server, Outcome.NOT_APPLIED)
-        return found
+            for each in (message, *self._consumer.consume(limit - len(found) - 1, 0)):
+                if (error := each.error()) is None:
+                    found.append(stored_of(each, self._external))
+                    size += len(each)
+                elif error.code() == END_OF_PARTITION:
+                    return Segment(tuple(found), max(offset, each.offset()))
+                elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # It never joins its group.
+                    raise translated(error, self._server, Outcome.NOT_APPLIED)
+        return Segment(tuple(found), found[-1].offset + 1)
 
     def bounds(self, place: Place, timeout_s: float) -> Bounds:
         """Return where a partition begins and ends."""
         try:
             return Bounds(*self._consumer.get_watermark_offsets(TopicPartition(*place), timeout=timeout_s))
         except KafkaException as error:
-            raise refusal(error.args[0], self._server, Outcome.NOT_APPLIED) from error
+            raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
 
     def close(self) -> None:
         self._consumer.close()
 
 
-def _stored(message: Message) -> Stored:
-    headers = [(name, _text(value)) for name, value in message.headers() or ()]
-    record = Record(message.value() or b"", _text(message.key()), tuple(headers))
-    return Stored(message.offset() or 0, record, message.timestamp()[1] / 1000)
+def new_consumer(config: KafkaConfig, *, wait_ms: int) -> Consumer:
+    """Return a consumer outside any group. Brokers hold its fetches for `wait_ms` if they have no records."""
+    return Consumer(
+        {
+            **config.options,
+            "group.id": "coterie",  # The library requires one.
+            "enable.auto.commit": False,
+            "auto.offset.reset": "error",
+            "isolation.level": "read_committed",
+            "enable.partition.eof": True,
+            "fetch.wait.max.ms": wait_ms,
+            "fetch.message.max.bytes": 256 * 1024,
+            "queued.max.messages.kbytes": 4096,
+            "queued.min.messages": 10_000,
+            "fetch.queue.backoff.ms": 5,
+        }
+    )
 
 
-def _text(data: bytes | str | None) -> str:
-    return data.decode(errors="replace") if isinstance(data, bytes) else data or ""
+def stored_of(message: Message, external: bool) -> Stored:
+    """Return a message as a record. In an `external` topic, its key and headers may be any bytes."""
+    text = as_text if external else _text
+    value, key, given = message.value(), message.key(), message.headers()
+    headers = tuple([(name, text(data or b"")) for name, data in given]) if given else ()
+    if value is None:
+        value, headers = b"", (*headers, TOMBSTONE)
+    record = Record(value, text(key) if key else "", headers)
+    return Stored(message.offset(), record, message.timestamp()[1] / 1000)
+
+
+def _text(data: bytes) -> str:
+    return data.decode("utf-8", "replace")
+
+
+def _external_fields(record: Record) -> tuple[bytes | None, bytes, list[tuple[str, bytes]]]:
+    """Return the value, key and headers of a record as other programs expect them."""
+    headers = [(name, as_bytes(text)) for name, text in record.headers if (name, text) != TOMBSTONE]
+    return None if TOMBSTONE in record.headers else record.value, as_bytes(record.key), headers

@@ -11,8 +11,9 @@ from ..common.urls import options_of, split_url, validate_certificates
 
 __all__ = ["KafkaConfig", "Options"]
 
-_OPTIONS = {"prefix", "replicas", "sync", "mechanism", "ca_file", "cert_file", "key_file"}
+_OPTIONS = {"mechanism", "ca_file", "cert_file", "key_file"}
 _MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+_ASSIGNORS = ("range", "roundrobin", "cooperative-sticky", "broker")
 _PREFIX = re.compile(r"[A-Za-z0-9-]{1,32}")
 
 Options = dict[str, str | int | float | bool]
@@ -36,9 +37,13 @@ class KafkaConfig:
     prefix: str = "coterie"
     """The names of all topics in Kafka begin with it. Programs that share data have the same prefix."""
     replicas: int = 0
-    """How many brokers keep each new topic; 0 is 3, or as many as there are if they are fewer."""
+    """How many brokers keep each new topic; 0 means 3, or 1 if the cluster is a single broker."""
     sync: bool = True
     """Whether brokers sync the records of new topics to the disk before they acknowledge them."""
+    external: bool = False
+    """Whether the topics belong to other programs. Then their names have no prefix."""
+    assignor: str = "range"
+    """How a shared consumer group assigns partitions. `broker` is the protocol of KIP-848."""
     operation_timeout_s: float = 15.0
     """How long an operation waits for its result before it fails. A failover takes up to 10 s."""
     max_waiting: int = 65_536
@@ -57,6 +62,14 @@ class KafkaConfig:
             raise InvalidConfiguration(
                 f"mechanism must be one of {', '.join(_MECHANISMS)}, not {self.mechanism!r}"
             )
+        if self.assignor not in _ASSIGNORS:
+            raise InvalidConfiguration(
+                f"assignor must be one of {', '.join(_ASSIGNORS)}, not {self.assignor!r}"
+            )
+        if self.user and not self.password:
+            raise InvalidConfiguration(
+                "the URL has no password", hint="write kafka://user:password@host:9092"
+            )
         validate_certificates(
             tls=self.tls, ca_file=self.ca_file, cert_file=self.cert_file, key_file=self.key_file
         )
@@ -67,16 +80,17 @@ class KafkaConfig:
         return ",".join(self.servers)
 
     @classmethod
-    def from_url(cls, url: str) -> KafkaConfig:
+    def from_url(cls, url: str, *, external: bool = False) -> KafkaConfig:
         """Return the configuration that `url` stands for.
 
         `kafka://user:password@host:9092,host:9092?prefix=shop`; `kafkas` with TLS, and the options
-        `mechanism`, `replicas`, `sync`, `ca_file`, `cert_file` and `key_file`.
+        `mechanism`, `ca_file`, `cert_file` and `key_file`. The engine also takes `replicas` and `sync`, and
+        an `external` topic takes `assignor`.
         """
         parts = split_url(url)
         if parts.scheme not in {"kafka", "kafkas"} or parts.fragment or parts.path.strip("/"):
             raise InvalidConfiguration("this is not a Kafka URL", hint="write kafka://host:9092,host:9092")
-        options = options_of(parts, _OPTIONS)
+        options = options_of(parts, _OPTIONS | ({"assignor"} if external else {"prefix", "replicas", "sync"}))
         login, _, hosts = parts.netloc.rpartition("@")
         user, _, password = login.partition(":")
         replicas, sync = options.get("replicas", "0"), options.get("sync", "yes")
@@ -94,6 +108,8 @@ class KafkaConfig:
             prefix=options.get("prefix", "coterie"),
             replicas=int(replicas) if replicas.isdigit() else -1,
             sync=sync == "yes",
+            external=external,
+            assignor=options.get("assignor", "range"),
         )
 
     @property
@@ -112,7 +128,8 @@ class KafkaConfig:
             "security.protocol": security or "PLAINTEXT",
             **(login if self.user else {}),
             **{name: path for name, path in files.items() if path},
-            "log_level": 0,  # It would write to stderr. What fails is told by the operation that fails.
+            "log_level": 0,  # It would write to stderr. Operations report their own errors.
+            "allow.auto.create.topics": False,  # Or a producer would bring a deleted topic back.
             "socket.nagle.disable": True,
             # A broker that hangs is given up before an operation fails.
             "socket.timeout.ms": 6000,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import accumulate, chain
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ...errors import Conflict, Outcome, TooLarge, Unavailable
 from ...ports.log import (
@@ -23,9 +24,9 @@ from ...ports.log import (
 from ..common.batching import Batcher
 from .clients import MAX_BATCH_BYTES, Appender, Place, Reader
 from .config import KafkaConfig
-from .follower import Follower
 from .pool import Pool
-from .topics import Topics, kafka_name
+from .prefetch import Prefetcher, Window
+from .topics import Description, Topics, kafka_name
 
 __all__ = ["KafkaLog"]
 
@@ -34,11 +35,28 @@ T = TypeVar("T")
 _MAX_CLIENTS = 8
 _MAX_BATCH_RECORDS = 10_000
 _RECORD_BYTES, _HEADER_BYTES = 64, 4
-"""What Kafka adds to each, about."""
+"""Roughly what Kafka adds to each."""
+_EXTERNAL_BATCH_BYTES = 1024 * 1024
+"""What a topic accepts by default."""
 _ANSWER_S = 1.0
-"""How long a read may take before the client looks whether the topic is still there."""
-_LOOK_S = 2.0
+"""How long the first attempt of a read may take. Each further one may take this much longer."""
+_LEASE_S = 0.5
+"""How long a client serves prefetched records before it asks whether they were trimmed or deleted.
+
+`trim` and `delete` wait this long before they return. After that, no client serves what they have removed.
+"""
+_LINGER_S = 0.02
+"""How long a reader that has caught up waits for records before it asks the broker whether there are none."""
+_LOOK_S = 3.0
 _PAUSE_S = 0.05
+
+
+class _Lease(NamedTuple):
+    """What a client may assume of a partition until the event loop's time `until`."""
+
+    until: float = -math.inf
+    first: int = 0
+    topic_id: str = ""
 
 
 class KafkaLog:
@@ -56,7 +74,9 @@ class KafkaLog:
         self.appenders: Pool[Appender] = Pool(lambda: Appender(config), **limits)
         self.readers: Pool[Reader] = Pool(lambda: Reader(config), **limits)
         self._appends: dict[Place, Batcher[Sequence[Record], int]] = {}
-        self._follower = Follower(config)
+        self._prefetcher = Prefetcher(config)
+        self._leases: dict[Place, _Lease] = {}
+        self._batch_bytes = _EXTERNAL_BATCH_BYTES if config.external else MAX_BATCH_BYTES
 
     @property
     def guarantees(self) -> LogGuarantees:
@@ -86,7 +106,7 @@ class KafkaLog:
                 self._config,
                 max_batch=_MAX_BATCH_RECORDS,
             )
-        weight = max(size / MAX_BATCH_BYTES, len(records) / _MAX_BATCH_RECORDS)
+        weight = max(size / self._batch_bytes, len(records) / _MAX_BATCH_RECORDS)
         return await self._appends[place].ask(records, weight)
 
     async def _append(
@@ -95,7 +115,7 @@ class KafkaLog:
         """Store appends as one batch, and return the offset of the last record of each."""
         records = list(chain.from_iterable(appends))
 
-        async def append(place: Place) -> int:
+        async def append(place: Place, _: float) -> int:
             left_s = deadline - self._loop.time()
             return await self.appenders.run(lambda appender: appender.append(place, records, left_s))
 
@@ -104,51 +124,89 @@ class KafkaLog:
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         validate_limit(limit)
-        start = clamp_offset(offset)
-        return await self._ask(
-            topic,
-            partition,
-            lambda place: self.readers.run(lambda reader: reader.read(place, start, limit, _ANSWER_S)),
-        )
+        offset, place = clamp_offset(offset), await self._place(topic, partition)
+        offset = max(offset, await self._first(topic, place))
+        if window := await self._prefetched(place, offset, _LINGER_S):
+            return window.read(offset, limit)
+
+        async def read(place: Place, timeout_s: float) -> Segment:
+            bounds = await self.readers.run(lambda reader: reader.bounds(place, timeout_s))
+            start = max(offset, bounds.first)
+            if start >= bounds.next:
+                return Segment((), start)
+            if window := await self._prefetched(place, start, timeout_s):
+                return window.read(start, limit)
+            if self._prefetcher.find(place, start):  # Its consumer is stuck.
+                self._prefetcher.forget(place)
+            segment = await self.readers.run(lambda reader: reader.read(place, start, limit, timeout_s))
+            if limit > 1 and segment.next_offset < bounds.next and not self._closed:
+                self._prefetcher.follow(place, segment.next_offset)
+            return segment
+
+        return await self._ask(topic, partition, read)
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
         offset = clamp_offset(offset)
         while True:
             place = await self._place(topic, partition)
-            news = self._follower.waiters.add(place)  # Before the end is read, so that no record is missed.
-            try:
-                bounds = await self.bounds(topic, partition)
-                if bounds.next > max(offset, bounds.first):
-                    return
-                self._follower.follow(place, bounds.next)
-                await asyncio.wait([news], timeout=_LOOK_S)  # The topic may be deleted meanwhile.
-            finally:
-                news.cancel()
+            offset = max(offset, await self._first(topic, place))
+            if await self._prefetched(place, offset, _LOOK_S):
+                return
+            bounds = await self.bounds(topic, partition)
+            offset = max(offset, bounds.first)
+            if offset < bounds.next:
+                return
+            self._check()
+            if offset > bounds.next or not self._prefetcher.follow(place, offset):
+                await asyncio.sleep(_PAUSE_S)
+
+    async def _prefetched(self, place: Place, offset: int, timeout_s: float) -> Window | None:
+        """Return a window that extends beyond `offset`. Wait up to `timeout_s` for one that ends there."""
+        if window := self._prefetcher.find(place, offset):
+            await window.wait(offset, timeout_s)
+        return window if window and window.start <= offset < window.end else None
+
+    async def _first(self, topic: str, place: Place) -> int:
+        """Return where a partition began at most `_LEASE_S` ago. Forget the records of a deleted topic."""
+        lease, now = self._leases.get(place, _Lease()), self._loop.time()
+        if now < lease.until:
+            return lease.first
+        found = await self._ask(topic, place[1], lambda _, within_s: self._describe(topic, within_s))
+        if found.id != lease.topic_id:
+            self._prefetcher.forget(place)
+        first = (await self.bounds(topic, place[1])).first
+        self._leases[place] = _Lease(now + _LEASE_S, first, found.id)
+        return first
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         return await self._ask(
             topic,
             partition,
-            lambda place: self.readers.run(lambda reader: reader.bounds(place, _ANSWER_S)),
+            lambda place, timeout_s: self.readers.run(lambda reader: reader.bounds(place, timeout_s)),
         )
 
     async def trim(self, topic: str, partition: int, before: int) -> None:
         bounds = await self.bounds(topic, partition)
         before = min(clamp_offset(before), bounds.next)
         if before > bounds.first:
-            await self._ask(topic, partition, lambda place: self._topics.trim(place, before))
+            await self._ask(topic, partition, lambda place, _: self._topics.trim(place, before))
+        await self._outlast_leases()
 
     async def delete(self, topic: str) -> None:
         self._check()
         validate_partition(topic, 0)
         self._known.pop(topic, None)
         await self._topics.delete(self._name(topic))
+        await self._outlast_leases()
+
+    async def _outlast_leases(self) -> None:
+        await asyncio.sleep(1.1 * _LEASE_S)  # The clocks of other clients may run a little slower.
 
     async def close(self) -> None:
         self._closed = True
         for appends in self._appends.values():
             await appends.close()
-        await self._follower.close()
+        await self._prefetcher.close()
         await self.appenders.close()
         await self.readers.close()
 
@@ -157,38 +215,46 @@ class KafkaLog:
             raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
 
     def _name(self, topic: str) -> str:
-        return kafka_name(self._config.prefix, topic)
+        return topic if self._config.external else kafka_name(self._config.prefix, topic)
 
-    async def _place(self, topic: str, partition: int, *, fresh: bool = False) -> Place:
+    async def _describe(self, topic: str, timeout_s: float) -> Description:
+        found = await self._topics.describe(self._name(topic), timeout_s)
+        self._known[topic] = found.partitions
+        return found
+
+    async def _place(self, topic: str, partition: int) -> Place:
         """Return a partition as Kafka calls it. Raises `NotFound` if there is none, as far as is known."""
-        self._check()
-        validate_partition(topic, partition)
-        name = self._name(topic)
-        if fresh or partition >= self._known.get(topic, 0):
-            self._known[topic] = await self._topics.partitions(name)
-        known = self._known[topic]
-        if partition >= known:
-            del self._known[topic]
-            raise no_partition(topic, partition, known)
-        return name, partition
+        return await self._ask(topic, partition, _itself)
 
-    async def _ask(self, topic: str, partition: int, ask: Callable[[Place], Awaitable[T]]) -> T:
-        """Ask for something of a partition until there is an answer.
+    async def _ask(self, topic: str, partition: int, ask: Callable[[Place, float], Awaitable[T]]) -> T:
+        """Call `ask(place, timeout_s)` until it succeeds, or may have had an effect.
 
-        A broker may not know a new topic yet, or the client that the partition has moved.
+        A broker may not know a new topic yet, and the client may not know that a partition has moved.
         """
-        until, fresh = self._loop.time() + self._config.operation_timeout_s, False
+        validate_partition(topic, partition)
+        until, timeout_s = self._loop.time() + self._config.operation_timeout_s, _ANSWER_S
         while True:
+            self._check()
             try:
-                return await ask(await self._place(topic, partition, fresh=fresh))
+                if timeout_s > _ANSWER_S or partition >= self._known.get(topic, 0):
+                    await self._describe(topic, timeout_s)
+                if partition >= self._known[topic]:
+                    raise no_partition(topic, partition, self._known.pop(topic))
+                return await ask((self._name(topic), partition), timeout_s)
             except Unavailable as error:
-                if error.outcome is not Outcome.NOT_APPLIED or self._closed or self._loop.time() > until:
+                if error.outcome is not Outcome.NOT_APPLIED or self._loop.time() > until:
                     raise
-            fresh = True
+            timeout_s = min(timeout_s + _ANSWER_S, 5 * _ANSWER_S)
             await asyncio.sleep(_PAUSE_S)
+
+
+async def _itself(place: Place, _: float) -> Place:
+    return place
 
 
 def _size(record: Record) -> int:
     """Return how many bytes a record takes in Kafka, about."""
-    headers = sum(len(name.encode()) + len(text.encode()) + _HEADER_BYTES for name, text in record.headers)
-    return len(record.value) + len(record.key.encode()) + headers + _RECORD_BYTES
+    size = len(record.value) + len(record.key.encode()) + _RECORD_BYTES
+    for name, text in record.headers:
+        size += len(name.encode()) + len(text.encode()) + _HEADER_BYTES
+    return size

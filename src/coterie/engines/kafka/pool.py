@@ -80,7 +80,7 @@ class Pool(Generic[C]):
     def _end(self) -> None:
         for client in tuple(self._clients):
             client.stopped = True
-        self._threads.shutdown(cancel_futures=True)
+        self._threads.shutdown()  # Calls that have not begun raise `Unavailable`.
         while self._idle:
             self._idle.pop().close()
         self._clients.clear()

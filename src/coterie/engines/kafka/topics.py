@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
 
 from ...errors import (
     AlreadyExists,
-    CoterieError,
     InvalidArgument,
     InvalidConfiguration,
     NotFound,
@@ -23,15 +24,18 @@ from ...errors import (
 )
 from .clients import MAX_BATCH_BYTES, Place
 from .config import KafkaConfig
-from .refusals import GONE, refusal
+from .errors import GONE, translated
 
-__all__ = ["Topics", "kafka_name", "log_name"]
+__all__ = ["Description", "Topics", "kafka_name", "log_name"]
 
 _MAX_NAME = 249
 _ANSWER_S = 5.0
 _PAUSE_S = 0.02
+_MINIMUMS = {"min.insync.replicas", "max.message.bytes"}
+"""The settings for which a greater value is as good."""
 
 
+@lru_cache(maxsize=1024)
 def kafka_name(prefix: str, topic: str) -> str:
     """Return what a topic is called in Kafka, which allows letters, digits, dots, dashes and underscores.
 
@@ -52,30 +56,36 @@ def log_name(prefix: str, name: str) -> str | None:
     return re.sub(rb"-x([0-9A-F]{2})", lambda found: bytes([int(found[1], 16)]), escaped).decode()
 
 
+class Description(NamedTuple):
+    """What a broker knows of a topic. One that does not exist has no partitions."""
+
+    partitions: int = 0
+    replicas: int = 0
+    id: str = ""
+    """It changes when a topic is deleted and created again."""
+
+
 class Topics:
-    """What any broker can do for the whole cluster."""
+    """Creates, describes, trims and deletes topics."""
 
     def __init__(self, config: KafkaConfig) -> None:
         self._config = config
         self._server = config.server_name
-        self._errors: list[KafkaError] = []
-        self._admin = AdminClient(config.options, error_cb=self._errors.append)
+        self._errors: deque[KafkaError] = deque(maxlen=16)
+        """Why the latest attempts to connect have failed."""
+        try:
+            self._admin = AdminClient(config.options, error_cb=self._errors.append)
+        except KafkaException as error:
+            raise InvalidConfiguration(f"Kafka at {self._server}: {error.args[0].str()}") from error
         self._settings: dict[str, str] = {}
         self.replicas: int = config.replicas
 
     async def open(self) -> None:
         """Look at the cluster. Raises as `open_engine` does."""
-        try:
-            cluster = await self._ask(self._admin.describe_cluster(request_timeout=_ANSWER_S))
-        except Unavailable as error:
-            raise self._unreachable() from error
-        self.replicas = self._config.replicas or min(3, len(cluster.nodes))
-        settings = await self._settings_of(ResourceType.BROKER, str(cluster.nodes[0].id))
-        if settings["auto.create.topics.enable"] == "true":
-            raise InvalidConfiguration(
-                f"Kafka at {self._server} creates topics by itself, so deleted ones would come back",
-                hint="set auto.create.topics.enable=false on all brokers",
-            )
+        cluster = await self._ask(self._admin.describe_cluster(request_timeout=_ANSWER_S))
+        # Only live brokers are listed. An outage must not lead to topics with fewer replicas.
+        single = len(cluster.nodes) == len(self._config.servers) == 1
+        self.replicas = self._config.replicas or (1 if single else 3)
         self._settings = {
             "cleanup.policy": "delete",
             "retention.ms": "-1",  # Whoever uses the log trims it.
@@ -87,14 +97,6 @@ class Topics:
             **({"flush.messages": "1"} if self._config.sync else {}),
         }
 
-    def _unreachable(self) -> CoterieError:
-        """Return the error for a cluster that did not answer, by what the library tells of its attempts."""
-        self._admin.poll(0)  # Calls back with the errors.
-        for error in self._errors:
-            if error.code() != KafkaError._ALL_BROKERS_DOWN:  # noqa: SLF001
-                return refusal(error, self._server, Outcome.NOT_APPLIED)
-        return Unavailable(f"Kafka at {self._server} cannot be reached", outcome=Outcome.NOT_APPLIED)
-
     async def create(self, name: str, partitions: int) -> int:
         """Create a topic unless there is one of this name, and return the number of its partitions.
 
@@ -105,50 +107,53 @@ class Topics:
         try:
             await self._ask(self._admin.create_topics([topic], request_timeout=timeout_s), Outcome.UNKNOWN)
         except AlreadyExists:
-            known = await self.partitions(name)
-            await self._check_settings(name)
-            return known
-        return await self.partitions(name)
+            found = await self.describe(name)
+            await self._check_settings(name, found.replicas)
+            return found.partitions
+        return (await self.describe(name)).partitions
 
-    async def _check_settings(self, name: str) -> None:
-        settings = await self._settings_of(ResourceType.TOPIC, name)
-        for setting, wanted in self._settings.items():
-            if settings[setting] != wanted:
-                raise InvalidConfiguration(
-                    f"the topic {name} in Kafka has {setting}={settings[setting]}, not {wanted}",
-                    hint="change it with kafka-configs.sh, or name another ?prefix=",
-                )
-
-    async def _settings_of(self, kind: ResourceType, name: str) -> dict[str, str]:
-        resource = ConfigResource(kind, name)
+    async def _check_settings(self, name: str, replicas: int) -> None:
+        resource = ConfigResource(ResourceType.TOPIC, name)
         found = await self._ask(self._admin.describe_configs([resource], request_timeout=_ANSWER_S))
-        return {each: entry.value for each, entry in found.items()}
+        wrong = [f"{replicas} replicas, not {self.replicas}"] if replicas < self.replicas else []
+        for setting, wanted in self._settings.items():
+            value = found[setting].value
+            if int(value) < int(wanted) if setting in _MINIMUMS else value != wanted:
+                wrong.append(f"{setting}={value}, not {wanted}")
+        if wrong:
+            raise InvalidConfiguration(
+                f"the topic {name} in Kafka has {'; '.join(wrong)}",
+                hint="change the topic with Kafka's tools, or use another ?prefix=",
+            )
 
-    async def partitions(self, name: str) -> int:
-        """Return the number of partitions of a topic, 0 if there is no such topic."""
+    async def describe(self, name: str, timeout_s: float = _ANSWER_S) -> Description:
+        """Return what there is to know of a topic. `timeout_s` is for the answer of one broker."""
         async with self._in_time():
             while True:
                 topics = TopicCollection([name])
                 with suppress(NotFound):
-                    found = await self._ask(self._admin.describe_topics(topics, request_timeout=_ANSWER_S))
-                    return len(found.partitions)
+                    found = await self._ask(self._admin.describe_topics(topics, request_timeout=timeout_s))
+                    replicas = min(len(each.replicas) for each in found.partitions)
+                    return Description(len(found.partitions), replicas, str(found.topic_id))
+                if self._config.external:
+                    return Description()
                 # A broker learns of a new topic a moment after the controller, which decides.
                 try:
-                    topic = NewTopic(name, 1, 1)
+                    topic = NewTopic(name, 1, self.replicas)
                     await self._ask(
                         self._admin.create_topics([topic], validate_only=True, request_timeout=_ANSWER_S)
                     )
                 except AlreadyExists:
                     await asyncio.sleep(_PAUSE_S)
                 else:
-                    return 0
+                    return Description()
 
     async def list(self) -> dict[str, int]:
         """Return the number of partitions of each topic of the log."""
         try:
             found = await asyncio.to_thread(self._admin.list_topics, timeout=_ANSWER_S)
         except KafkaException as error:
-            raise refusal(error.args[0], self._server, Outcome.NOT_APPLIED) from error
+            raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
         names = {name: log_name(self._config.prefix, name) for name in found.topics}
         return {log: len(found.topics[name].partitions) for name, log in names.items() if log is not None}
 
@@ -167,7 +172,7 @@ class Topics:
         with suppress(NotFound):
             await self._ask(self._admin.delete_topics([name], request_timeout=timeout_s), Outcome.UNKNOWN)
         async with self._in_time():
-            while await self.partitions(name):  # noqa: ASYNC110 - only asking tells
+            while (await self.describe(name)).partitions:  # noqa: ASYNC110 - Kafka sends no notice
                 await asyncio.sleep(_PAUSE_S)
 
     @asynccontextmanager
@@ -181,11 +186,20 @@ class Topics:
     async def _ask(
         self, answers: Future[Any] | Mapping[Any, Future[Any]], outcome: Outcome = Outcome.NOT_APPLIED
     ) -> Any:
-        """Return the only answer. Raises `NotFound` and the errors of `refusal`, some with this outcome."""
+        """Return the only answer. Raises `NotFound` and the errors of `translated`."""
         answer = answers if isinstance(answers, Future) else next(iter(answers.values()))
         try:
-            return await asyncio.wrap_future(answer)
+            result = await asyncio.wrap_future(answer)
         except KafkaException as error:
             if error.args[0].code() in GONE:
                 raise NotFound(error.args[0].str()) from error
-            raise refusal(error.args[0], self._server, outcome) from error
+            raise translated(self._cause(error.args[0]), self._server, outcome) from error
+        self._admin.poll(0)
+        self._errors.clear()
+        return result
+
+    def _cause(self, error: KafkaError) -> KafkaError:
+        """Return the reason for a timeout, such as a refused login, if the library has reported one."""
+        self._admin.poll(0)  # Calls back with the errors.
+        causes = [each for each in self._errors if each.code() != KafkaError._ALL_BROKERS_DOWN]  # noqa: SLF001
+        return causes[-1] if causes and error.code() == KafkaError._TIMED_OUT else error  # noqa: SLF001

@@ -15,8 +15,9 @@ from ...errors import (
     Unavailable,
 )
 
-__all__ = ["GONE", "refusal"]
+__all__ = ["END_OF_PARTITION", "GONE", "translated"]
 
+END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001
 GONE = {
     KafkaError.UNKNOWN_TOPIC_OR_PART,
     KafkaError.UNKNOWN_TOPIC_ID,
@@ -24,9 +25,10 @@ GONE = {
     KafkaError._UNKNOWN_PARTITION,  # noqa: SLF001
     KafkaError._NOENT,  # noqa: SLF001
 }
-"""There is no such topic or partition, or who was asked does not know it yet."""
+"""There is no such topic or partition, or the broker that was asked does not know it yet."""
 _DENIED = {
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    KafkaError.GROUP_AUTHORIZATION_FAILED,
     KafkaError.CLUSTER_AUTHORIZATION_FAILED,
     KafkaError.SASL_AUTHENTICATION_FAILED,
     KafkaError._AUTHENTICATION,  # noqa: SLF001
@@ -39,17 +41,22 @@ _IMPOSSIBLE = {
 }
 
 
-def refusal(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOWN) -> CoterieError:
-    """Return the error to raise for one of Kafka. `outcome` is that of an error which could be any."""
+def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOWN) -> CoterieError:
+    """Return the error to raise for one of Kafka's. `outcome` applies if the error does not tell."""
     code, text = error.code(), f"Kafka at {server}: {error.str()}"
     if code in _DENIED:
         return PermissionDenied(text, hint="are the login in the URL and the user's ACLs right?")
     if code in _TOO_LARGE:
         return TooLarge(text)
     if code in _IMPOSSIBLE:
-        return InvalidConfiguration(text, hint="?replicas= says how many brokers keep a topic")
+        return InvalidConfiguration(
+            text,
+            hint="?replicas= says how many brokers keep a topic, and ?sync=no leaves flush.messages alone",
+        )
+    if code == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
+        return InvalidConfiguration(text, hint="set ?assignor= to what the other members of the group use")
     if code == KafkaError.TOPIC_ALREADY_EXISTS:
         return AlreadyExists(text)
-    if code == KafkaError.TOPIC_EXCEPTION:
+    if code in {KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD}:
         return InvalidArgument(text)
     return Unavailable(text, outcome=Outcome.NOT_APPLIED if code in GONE else outcome)

@@ -1,0 +1,124 @@
+"""Membership in one of Kafka's own consumer groups, which other programs share."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
+
+from confluent_kafka import OFFSET_END, Consumer, KafkaException, TopicPartition
+
+from ...errors import Outcome, Unavailable
+from ...ports.external import Rebalance
+from .config import KafkaConfig, Options
+from .errors import translated
+
+__all__ = ["KafkaMember"]
+
+_POLL_S = 0.1
+_EAGER = {"range", "roundrobin"}
+"""The assignors that take all partitions away in each rebalance."""
+
+
+class KafkaMember:
+    """`GroupMember`: a consumer that keeps its partitions paused, since the log does the reading.
+
+    A thread of its own polls it, so a slow handler never makes it leave the group.
+    """
+
+    def __init__(self, config: KafkaConfig, topic: str, group: str) -> None:
+        self._config = config
+        self._topic = topic
+        self._group = group
+        self._consumer: Consumer | None = None
+        self._in_use = threading.Lock()
+        """Keeps the polling thread from closing the consumer while another thread calls it."""
+        self._turn = asyncio.Lock()
+        """Keeps requests from occupying all threads of the event loop while the coordinator is down."""
+
+    async def run(self, rebalance: Rebalance) -> None:
+        loop, stopped = asyncio.get_running_loop(), threading.Event()
+
+        async def apply(partitions: frozenset[int]) -> None:
+            await rebalance(partitions)
+
+        def report(partitions: frozenset[int]) -> None:
+            applied = asyncio.run_coroutine_threadsafe(apply(partitions), loop)
+            while not stopped.is_set() and not applied.done():
+                wait([applied], _POLL_S)
+            if not applied.cancel():
+                applied.result()
+
+        with ThreadPoolExecutor(1, thread_name_prefix="kafka-group") as thread:
+            polling = loop.run_in_executor(thread, self._poll, report, stopped)
+            try:
+                await asyncio.shield(polling)
+            except KafkaException as error:
+                raise translated(error.args[0], self._config.server_name, Outcome.NOT_APPLIED) from error
+            finally:
+                stopped.set()
+                await asyncio.wait([polling])
+
+    def _poll(self, report: Callable[[frozenset[int]], None], stopped: threading.Event) -> None:
+        mine: set[int] = set()
+        assignor = self._config.assignor
+
+        def assigned(consumer: Consumer, partitions: list[TopicPartition]) -> None:
+            ends = [TopicPartition(self._topic, each.partition, OFFSET_END) for each in partitions]
+            (consumer.assign if assignor in _EAGER else consumer.incremental_assign)(ends)
+            consumer.pause(ends)
+            mine.update(each.partition for each in partitions)
+            report(frozenset(mine))
+
+        def revoked(_: Consumer, partitions: list[TopicPartition]) -> None:
+            mine.difference_update(each.partition for each in partitions)
+            report(frozenset(mine))
+
+        protocol: Options = {"partition.assignment.strategy": assignor, "session.timeout.ms": 10_000}
+        options = {
+            **self._config.options,
+            **({"group.protocol": "consumer"} if assignor == "broker" else protocol),
+            "group.id": self._group,
+            "enable.auto.commit": False,
+        }
+        with closing(Consumer(options)) as consumer:
+            self._consumer = consumer
+            try:
+                consumer.subscribe([self._topic], on_assign=assigned, on_revoke=revoked)
+                while not stopped.is_set():
+                    message = consumer.poll(_POLL_S)
+                    if message is not None and message.error() is not None:
+                        raise KafkaException(message.error())
+            finally:
+                with self._in_use:
+                    self._consumer = None
+
+    async def committed(self, partition: int) -> int | None:
+        asked, timeout_s = [TopicPartition(self._topic, partition)], self._config.operation_timeout_s
+        offset = await self._ask(lambda consumer: consumer.committed(asked, timeout_s))
+        return offset if offset >= 0 else None
+
+    async def commit(self, partition: int, offset: int) -> None:
+        at = [TopicPartition(self._topic, partition, offset)]
+        await self._ask(lambda consumer: consumer.commit(offsets=at, asynchronous=False))
+
+    async def _ask(self, request: Callable[[Consumer], list[TopicPartition]]) -> int:
+        async with self._turn:
+            return await asyncio.to_thread(self._call, request)
+
+    def _call(self, request: Callable[[Consumer], list[TopicPartition]]) -> int:
+        """Make a request about one partition, and return the offset in the answer."""
+        with self._in_use:
+            if self._consumer is None:
+                raise Unavailable(
+                    f"this node has left the group {self._group!r}", outcome=Outcome.NOT_APPLIED
+                )
+            try:
+                (answer,) = request(self._consumer)
+            except KafkaException as error:
+                raise translated(error.args[0], self._config.server_name) from error
+        if answer.error is not None:
+            raise translated(answer.error, self._config.server_name)
+        return int(answer.offset)

@@ -1,0 +1,193 @@
+"""Fetches records before readers ask for them.
+
+A reader of the `Log` names an offset in every call, but a Kafka consumer is only fast if it streams. So a
+consumer streams each partition that is being read into a *window* in memory, and reads are answered from it.
+One consumer serves many partitions, but has only one position in each. Readers that are close to each other
+share a window. Readers that are far apart get windows of different consumers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from bisect import bisect_left
+from collections import defaultdict
+from contextlib import closing
+from itertools import accumulate
+from operator import attrgetter
+
+from confluent_kafka import Consumer, Message, TopicPartition
+
+from ...background import wait_at_most
+from ...ports.log import Segment, Stored
+from .clients import Place, new_consumer, stored_of
+from .config import KafkaConfig
+from .errors import END_OF_PARTITION
+
+__all__ = ["Prefetcher", "Window"]
+
+_MAX_CONSUMERS = 4
+_CONSUMER_BYTES = 64 * 1024 * 1024
+_WINDOW_BYTES = 4 * 1024 * 1024
+"""How much is fetched ahead of the readers: for all windows of a consumer together, and for each one."""
+_BEHIND_BYTES = 256 * 1024
+"""How much a window keeps behind its fastest reader, for the others."""
+_RECORD_BYTES = 250
+"""Roughly what a record takes in memory besides its value."""
+_POLL_S = 0.05
+_IDLE_S = 30.0
+"""A window that nobody has used for this long is dropped."""
+
+_offset = attrgetter("offset")
+
+
+class Window:
+    """All records of a partition with offsets from `start` up to, but not including, `end`."""
+
+    def __init__(self, offset: int) -> None:
+        self.start: int = offset
+        self.end: int = offset
+        self.used_at: float = time.monotonic()
+        self.read_bytes: int = 0
+        self._records: list[Stored] = []
+        self._totals = [0]
+        """How many bytes have arrived before each record, and at the end."""
+        self._changed = asyncio.Event()
+        # Only the consumer's thread uses these two.
+        self.fetched_offset: int = offset
+        self.fetched_bytes: int = 0
+
+    def extend(self, records: list[Stored], totals: list[int], end: int) -> None:
+        """Add fetched records. `end` can be beyond the last one, because offsets have gaps."""
+        self._records += records
+        self._totals += totals
+        self.end = end
+        self.wake()
+
+    def wake(self) -> None:
+        """End all calls of `wait`."""
+        self._changed.set()
+        self._changed.clear()
+
+    async def wait(self, offset: int, timeout_s: float) -> None:
+        """Return when the window extends beyond `offset`, when it is dropped, or after `timeout_s`."""
+        if self.end <= offset:
+            await wait_at_most(self._changed, timeout_s)
+
+    def read(self, offset: int, limit: int) -> Segment:
+        """Return up to `limit` records from `offset` on, and forget those that are far behind it."""
+        first = bisect_left(self._records, offset, key=_offset)
+        records = tuple(self._records[first : first + limit])
+        self.read_bytes = max(self.read_bytes, self._totals[first + len(records)])
+        if old := bisect_left(self._totals, self._totals[first] - _BEHIND_BYTES):
+            self.start = self._records[old - 1].offset + 1
+            del self._records[:old], self._totals[:old]
+        return Segment(records, records[-1].offset + 1 if records else self.end)
+
+
+class _Fetcher:
+    """A thread with one consumer, which fills `windows`. Only the event loop adds and removes them."""
+
+    def __init__(self, config: KafkaConfig) -> None:
+        self.windows: dict[Place, Window] = {}
+        self.stopped = False
+        self._config = config
+        self._post = asyncio.get_running_loop().call_soon_threadsafe
+        self._assigned: dict[Place, Window] = {}
+        self.thread = threading.Thread(target=self._run, name="kafka-prefetch", daemon=True)
+        self.thread.start()
+
+    def drop(self, place: Place, window: Window) -> None:
+        if self.windows.get(place) is window:
+            del self.windows[place]
+            window.wake()
+
+    def _run(self) -> None:
+        # A newly assigned partition has to wait for the fetch that is under way.
+        with closing(new_consumer(self._config, wait_ms=100)) as consumer:
+            while not self.stopped:
+                self._assign(consumer)
+                if (first := consumer.poll(_POLL_S)) is None:
+                    continue
+                fetched: defaultdict[Place, list[Message]] = defaultdict(list)
+                for message in (first, *consumer.consume(2000, 0)):
+                    fetched[message.topic(), message.partition()].append(message)
+                for place in fetched.keys() & self._assigned.keys():
+                    self._deliver(place, fetched[place])
+
+    def _assign(self, consumer: Consumer) -> None:
+        """Stop fetching for windows that are full or dropped. Start for those that are half empty."""
+        windows, idle_since = self.windows.copy(), time.monotonic() - _IDLE_S
+        full = min(_WINDOW_BYTES, _CONSUMER_BYTES // max(len(windows), 1))
+        for place, window in tuple(self._assigned.items()):
+            if windows.get(place) is not window or window.fetched_bytes - window.read_bytes > full:
+                consumer.incremental_unassign([TopicPartition(*place)])
+                del self._assigned[place]
+        for place, window in windows.items():
+            if window.used_at < idle_since:
+                self._post(self.drop, place, window)
+            elif place not in self._assigned and window.fetched_bytes - window.read_bytes < full / 2:
+                consumer.incremental_assign([TopicPartition(*place, window.fetched_offset)])
+                self._assigned[place] = window
+
+    def _deliver(self, place: Place, messages: list[Message]) -> None:
+        window, external = self._assigned[place], self._config.external
+        records, end = [], window.fetched_offset
+        for message in messages:
+            if (error := message.error()) is None:
+                records.append(stored_of(message, external))
+            elif error.code() == END_OF_PARTITION:
+                end = max(end, message.offset())
+            else:  # The next read goes to the broker, and reports the error if it persists.
+                self._post(self.drop, place, window)
+                return
+        end = max(end, records[-1].offset + 1) if records else end
+        if end > window.fetched_offset:
+            sizes = [len(each.record.value) + _RECORD_BYTES for each in records]
+            totals = list(accumulate(sizes, initial=window.fetched_bytes))
+            window.fetched_offset, window.fetched_bytes = end, totals[-1]
+            self._post(window.extend, records, totals[1:], end)
+
+
+class Prefetcher:
+    """The windows of one client."""
+
+    def __init__(self, config: KafkaConfig) -> None:
+        self._config = config
+        self._fetchers: list[_Fetcher] = []
+
+    def find(self, place: Place, offset: int) -> Window | None:
+        """Return a window that holds `offset`, or will get it next."""
+        for fetcher in self._fetchers:
+            window = fetcher.windows.get(place)
+            if window is not None and window.start <= offset <= window.end:
+                window.used_at = time.monotonic()
+                return window
+        return None
+
+    def follow(self, place: Place, offset: int) -> bool:
+        """Make sure that a window gets `offset`. Return false if the partition has too many windows."""
+        if self.find(place, offset) is None:
+            free = next((each for each in self._fetchers if place not in each.windows), None)
+            if free is None:
+                if len(self._fetchers) == _MAX_CONSUMERS:
+                    return False
+                self._fetchers.append(free := _Fetcher(self._config))
+            free.windows[place] = Window(offset)
+        return True
+
+    def forget(self, place: Place) -> None:
+        """Drop the windows of a partition."""
+        for fetcher in self._fetchers:
+            if place in fetcher.windows:
+                fetcher.drop(place, fetcher.windows[place])
+
+    async def close(self) -> None:
+        """Drop all windows, and end the threads."""
+        for fetcher in self._fetchers:
+            fetcher.stopped = True
+            for place in tuple(fetcher.windows):
+                self.forget(place)
+        for fetcher in self._fetchers:
+            await asyncio.to_thread(fetcher.thread.join)
