@@ -4,17 +4,20 @@ from .block import TopicBlock
 from .declarations import TopicDeclarations
 from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
+from .schema_formats import Avro, Protobuf
 from .subscription import Options, Subscription
 from .topic import Topic
 from .views import Join, Sliding, Source, Tumbling, View, ViewStatus, fold_over
 
 __all__ = [
+    "Avro",
     "CloudEvents",
     "Event",
     "Format",
     "Join",
     "Json",
     "Options",
+    "Protobuf",
     "Raw",
     "Sliding",
     "Source",

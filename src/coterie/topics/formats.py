@@ -42,7 +42,7 @@ async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
             return convert(*arguments)
         except Pending as pending:
             lookup = pending.lookup
-        await asyncio.wrap_future(lookup)
+        await asyncio.shield(asyncio.wrap_future(lookup))  # Others wait for it too.
 
 
 class Format(ABC):
