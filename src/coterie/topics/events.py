@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from ..codec import record_decoder
-from ..ports.external import ESCAPE, as_bytes
+from ..ports.external import ESCAPE, TOMBSTONE, as_bytes
 from ..ports.log import Record, Stored
 
 __all__ = [
@@ -31,6 +31,7 @@ ONLY = "only"
 """The header that names the one group that is to get an event again."""
 RESERVED = frozenset({NUMBER, ONLY})
 """The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
+_HIDDEN = RESERVED | {TOMBSTONE[0]}
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 
@@ -92,7 +93,7 @@ def number_of(record: Record) -> int:
 def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
     """Return an event for its handler."""
     record = stored.record
-    headers = [(unescaped(name), text) for name, text in record.headers if name not in RESERVED]
+    headers = [(unescaped(name), text) for name, text in record.headers if name not in _HIDDEN]
     return Event(
         value=value,
         key=record.key,

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from coterie.engines.kafka import prefetch
 from coterie.engines.kafka.clients import Appender
 from coterie.engines.kafka.engine import KafkaEngine, open_engine
 from coterie.engines.system import SystemClock, SystemEntropy
-from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
+from coterie.errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 from coterie.ports import Durability
 from coterie.ports.log import Record
 from coterie.testing import lab
+from coterie.testing.conformance.log.fixture import append, everything, values
 
 pytestmark = pytest.mark.slow("src/coterie/engines/kafka")
 
@@ -27,12 +27,6 @@ WRITERS, ROUNDS, TOGETHER = 4, 15, 400
 
 async def opened(url: str) -> KafkaEngine:
     return await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster() -> AsyncIterator[lab.Cluster]:
-    async with lab.start("kafka") as running:
-        yield running
 
 
 def batches(cluster: lab.Cluster, topic: str) -> list[int]:
@@ -110,15 +104,79 @@ async def test_a_topic_that_promises_less_is_refused(cluster: lab.Cluster) -> No
     await engine.close()
 
 
-async def test_a_login_is_demanded_and_topics_must_not_come_by_themselves() -> None:
-    login = {"user": "ann", "password": "se cret/1", "tls": True}
-    settings = {"auto.create.topics.enable": "true"}
-    async with lab.start("kafka", settings=settings, **login) as cluster:  # type: ignore[arg-type]
+@pytest.mark.asyncio(loop_scope="module")
+async def test_too_few_brokers_are_refused(cluster: lab.Cluster) -> None:
+    single, one_of_two = await opened(cluster.url), await opened(f"{cluster.url},127.0.0.1:1")
+    with pytest.raises(InvalidConfiguration, match="replication factor of 3"):
+        await one_of_two.log.create("lonely", 1)
+    await single.log.create("lonely", 1)
+    with pytest.raises(InvalidConfiguration, match=r"1 replicas, not 3; min\.insync\.replicas=1, not 2"):
+        await one_of_two.log.create("lonely", 1)
+    await asyncio.gather(single.close(), one_of_two.close())
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_an_append_does_not_bring_a_deleted_topic_back(cluster: lab.Cluster) -> None:
+    writer, other = await opened(cluster.url), await opened(cluster.url)
+    await writer.log.create("deleted", 1)
+    await other.log.delete("deleted")
+    with pytest.raises(NotFound):
+        await writer.log.append("deleted", 0, [Record(b"late")])
+    assert "deleted" not in await other.log.topics()
+    await asyncio.gather(writer.close(), other.close())
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_readers_far_apart_get_all_records(
+    cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There are more readers than consumers, and their windows fill up many times."""
+    monkeypatch.setattr(prefetch, "_WINDOW_BYTES", 100_000)
+    engine, texts = await opened(cluster.url), [b"%1000d" % index for index in range(6000)]
+    await engine.log.create("long", 1)
+    for first in range(0, len(texts), 100):
+        await append(engine.log, *texts[first : first + 100], topic="long")
+    starts = range(0, len(texts), 900)
+    found = await asyncio.gather(
+        *(everything(engine.log, topic="long", offset=at, limit=70) for at in starts)
+    )
+    assert [values(each) for each in found] == [texts[at:] for at in starts]
+    await engine.close()
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("broken", [False, True])
+async def test_prefetched_records_end_with_their_trim_or_topic(
+    cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch, broken: bool
+) -> None:
+    if broken:  # A trim that does not wait for the leases of other clients.
+        monkeypatch.setattr("coterie.engines.kafka.log._LEASE_S", 600)
+        monkeypatch.setattr("coterie.engines.kafka.log._ANSWER_S", 60)
+        monkeypatch.setattr("coterie.engines.kafka.log.KafkaLog._outlast_leases", lambda _: asyncio.sleep(0))
+    reader, other, topic = await opened(cluster.url), await opened(cluster.url), f"cached-{broken}"
+    await other.log.create(topic, 1)
+    await append(other.log, *[b"old"] * 10, topic=topic)
+    await reader.log.read(topic, 0, 0, limit=2)
+    await other.log.trim(topic, 0, 5)
+    assert (await reader.log.read(topic, 0, 2)).records[0].offset == (2 if broken else 5)
+    if not broken:
+        await other.log.delete(topic)
+        await other.log.create(topic, 1)
+        await append(other.log, *[b"new"] * 20, topic=topic)
+        assert values(await everything(reader.log, topic=topic)) == [b"new"] * 20
+    await asyncio.gather(reader.close(), other.close())
+
+
+async def test_tls_and_a_login() -> None:
+    async with lab.start("kafka", user="ann", password="se cret/1", tls=True) as cluster:
         made = cluster.certificates
         assert made is not None
         files = f"?ca_file={made.ca}&cert_file={made.certificate}&key_file={made.key}"
-        with pytest.raises(InvalidConfiguration, match="creates topics by itself"):
-            await opened(cluster.url + files)
+        engine = await opened(cluster.url + files)
+        await engine.log.create("topic", 1)
+        await append(engine.log, b"private")
+        assert values(await everything(engine.log)) == [b"private"]
+        await engine.close()
         with pytest.raises(PermissionDenied, match="Authentication failed"):
             await opened(cluster.url.replace("cret", "") + files)
         with pytest.raises(Unavailable, match="certificate verify failed"):
