@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from operator import methodcaller
 from typing import ClassVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
@@ -22,6 +23,7 @@ MAX_BATCH_BYTES = 8 * 1024 * 1024
 _MAX_SEGMENT_BYTES = 4 * 1024 * 1024
 _LOOK_S = 0.2
 """How long a thread waits before it checks whether it must stop."""
+_text = methodcaller("decode", "utf-8", "replace")
 
 Place = tuple[str, int]
 """A topic, as Kafka calls it, and the number of a partition."""
@@ -127,7 +129,7 @@ class Reader:
                 continue
             for each in (message, *self._consumer.consume(limit - len(found) - 1, 0)):
                 if (error := each.error()) is None:
-                    found.append(stored_of(each, self._external))
+                    found += stored_of([each], external=self._external)
                     size += len(each)
                 elif error.code() == END_OF_PARTITION:
                     return Segment(tuple(found), max(offset, each.offset()))
@@ -165,19 +167,17 @@ def new_consumer(config: KafkaConfig, *, wait_ms: int) -> Consumer:
     )
 
 
-def stored_of(message: Message, external: bool) -> Stored:
-    """Return a message as a record. In an `external` topic, its key and headers may be any bytes."""
-    text = as_text if external else _text
-    value, key, given = message.value(), message.key(), message.headers()
-    headers = tuple([(name, text(data or b"")) for name, data in given]) if given else ()
-    if value is None:
-        value, headers = b"", (*headers, TOMBSTONE)
-    record = Record(value, text(key) if key else "", headers)
-    return Stored(message.offset(), record, message.timestamp()[1] / 1000)
-
-
-def _text(data: bytes) -> str:
-    return data.decode("utf-8", "replace")
+def stored_of(messages: Iterable[Message], *, external: bool) -> list[Stored]:
+    """Return messages as records. In an `external` topic, keys and headers may be any bytes."""
+    text, found = as_text if external else _text, []
+    for message in messages:
+        value, key, given = message.value(), message.key(), message.headers()
+        headers = tuple([(name, text(data or b"")) for name, data in given]) if given else ()
+        if value is None:
+            value, headers = b"", (*headers, TOMBSTONE)
+        record = Record(value, text(key) if key else "", headers)
+        found.append(Stored(message.offset(), record, message.timestamp()[1] / 1000))
+    return found
 
 
 def _external_fields(record: Record) -> tuple[bytes | None, bytes, list[tuple[str, bytes]]]:

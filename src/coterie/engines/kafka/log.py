@@ -134,14 +134,13 @@ class KafkaLog:
             start = max(offset, bounds.first)
             if start >= bounds.next:
                 return Segment((), start)
+            if 1 < limit < bounds.next - start and not self._closed:  # The reader will be back for more.
+                self._prefetcher.follow(place, start)
             if window := await self._prefetched(place, start, timeout_s):
                 return window.read(start, limit)
             if self._prefetcher.find(place, start):  # Its consumer is stuck.
                 self._prefetcher.forget(place)
-            segment = await self.readers.run(lambda reader: reader.read(place, start, limit, timeout_s))
-            if limit > 1 and segment.next_offset < bounds.next and not self._closed:
-                self._prefetcher.follow(place, segment.next_offset)
-            return segment
+            return await self.readers.run(lambda reader: reader.read(place, start, limit, timeout_s))
 
         return await self._ask(topic, partition, read)
 

@@ -14,7 +14,7 @@ import time
 from bisect import bisect_left
 from collections import defaultdict
 from contextlib import closing
-from itertools import accumulate
+from itertools import accumulate, filterfalse
 from operator import attrgetter
 
 from confluent_kafka import Consumer, Message, TopicPartition
@@ -36,6 +36,7 @@ _BEHIND_BYTES = 256 * 1024
 _RECORD_BYTES = 250
 """Roughly what a record takes in memory besides its value."""
 _POLL_S = 0.05
+_POLL_RECORDS = 500
 _IDLE_S = 30.0
 """A window that nobody has used for this long is dropped."""
 
@@ -111,7 +112,7 @@ class _Fetcher:
                 if (first := consumer.poll(_POLL_S)) is None:
                     continue
                 fetched: defaultdict[Place, list[Message]] = defaultdict(list)
-                for message in (first, *consumer.consume(2000, 0)):
+                for message in (first, *consumer.consume(_POLL_RECORDS, 0)):
                     fetched[message.topic(), message.partition()].append(message)
                 for place in fetched.keys() & self._assigned.keys():
                     self._deliver(place, fetched[place])
@@ -132,16 +133,14 @@ class _Fetcher:
                 self._assigned[place] = window
 
     def _deliver(self, place: Place, messages: list[Message]) -> None:
-        window, external = self._assigned[place], self._config.external
-        records, end = [], window.fetched_offset
-        for message in messages:
-            if (error := message.error()) is None:
-                records.append(stored_of(message, external))
-            elif error.code() == END_OF_PARTITION:
-                end = max(end, message.offset())
-            else:  # The next read goes to the broker, and reports the error if it persists.
-                self._post(self.drop, place, window)
+        window = self._assigned[place]
+        end = window.fetched_offset
+        for notice in filter(Message.error, messages):
+            if notice.error().code() != END_OF_PARTITION:
+                self._post(self.drop, place, window)  # The next read reports the error if it persists.
                 return
+            end = max(end, notice.offset())
+        records = stored_of(filterfalse(Message.error, messages), external=self._config.external)
         end = max(end, records[-1].offset + 1) if records else end
         if end > window.fetched_offset:
             sizes = [len(each.record.value) + _RECORD_BYTES for each in records]
