@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -52,7 +53,8 @@ async def write(cluster: lab.Cluster, topic: str) -> None:
 
     async def append(engine: KafkaEngine) -> None:
         for _ in range(ROUNDS):
-            await engine.log.append(topic, 0, [Record(b"x" * 300)] * TOGETHER)
+            with suppress(Unavailable):  # The client notices some torn appends. The files show all.
+                await engine.log.append(topic, 0, [Record(b"x" * 300)] * TOGETHER)
 
     await asyncio.gather(*map(append, engines))
     for engine in engines:
