@@ -18,12 +18,12 @@ from typing import Any, NoReturn
 import msgspec
 
 from ..background import Background
-from ..errors import Fenced, Unavailable
+from ..errors import CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
 from .checkpoints import Checkpoint, execution_of, outage_pause_s
 from .delegation import delegate
 from .fetching import Fetcher
-from .groups import Ownership, Replaced
+from .groups import Ownership
 from .handling import OUTAGES, Handler
 from .progress import Lane, Progress
 from .publishing import Publisher
@@ -128,12 +128,17 @@ class _Session:
         self._ended: asyncio.Future[BaseException] = self._loop.create_future()
 
     async def run(self) -> NoReturn:
-        where = f"partition {self._owner.partition} of {self._subscription.name}"
-        self._background.run(f"reading {where}", self.fetcher.follow)
-        self._background.run(f"reading parked events in {where}", self.fetcher.resume)
-        self._background.run(f"saving the cursor in {where}", self._keep_saving)
+        tasks = {
+            "reading": self.fetcher.follow,
+            "rereading": self.fetcher.resume,
+            "saving": self._keep_saving,
+        }
         if self._shared is not None:
-            self._background.run(f"committing in {where}", partial(self._vital, self._shared.run))
+            tasks["committing for"] = self._shared.run
+        for what, work in tasks.items():
+            name = f"{what} partition {self._owner.partition} of {self._subscription.name}"
+            self._background.run(name, partial(self._guarded, work))
+        self._dispatch()
         try:
             raise await self._ended
         finally:
@@ -163,10 +168,12 @@ class _Session:
         if tasks and (await asyncio.wait(tasks, timeout=_CANCEL_S))[1]:
             _log.warning("%s: a handler was cancelled, and still runs", self._subscription.name)
 
-    async def _vital(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Run `work`, and end the session if it fails."""
+    async def _guarded(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Run `work`. After an outage it runs again by itself. Any other error ends the session."""
         try:
             await work()
+        except OUTAGES:
+            raise
         except Exception as error:  # noqa: BLE001 - `run` raises it
             self._end(error)
 
@@ -257,11 +264,12 @@ class _Session:
             else:
                 await self._call(worker.address, events, lane.failures + 1)
                 self._done(lanes)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
             if self.finishing:
                 raise
             self._workers[worker].uncancel()
             failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
+            failure.__cause__ = cancelled  # Its traceback shows where the handler was.
         except Exception as error:  # noqa: BLE001 - the program's own code runs here
             failure = error
         else:
@@ -340,9 +348,13 @@ class _Session:
             self._loop.call_later(pause_s, self._release, (lane,))
             return
         commit = partial(self._checkpoint.commit_done, event)
-        await self._handler.give_up(partition, event, lane.failures, error, commit)
-        self.progress.done(lane)
-        self.progress.release(lane)
+        try:
+            await self._handler.give_up(partition, event, lane.failures, error, commit)
+        except CoterieError as refused:  # The dead letters have no room for it.
+            self._wait_out(_HERE, {lane: 1}, refused)
+        else:
+            self.progress.done(lane)
+            self.progress.release(lane)
 
     def _release(self, lanes: Iterable[Lane]) -> None:
         for lane in lanes:
@@ -369,6 +381,8 @@ class _Session:
         if took_s >= _TICK_S and not subscription.batches:
             self.progress.stuck.update((lane.key, lane) for lane in worker.lanes)
         if took_s >= subscription.timeout_s:
+            if worker.interrupted is not None:
+                _log.error("%s: a handler ignores its cancellation, and blocks its key", subscription.name)
             worker.interrupted = TimeoutError(
                 f"the handler did not end within {subscription.timeout_s:g} s, and was cancelled; "
                 "raise timeout_s, or start a workflow for long work"
@@ -380,12 +394,9 @@ class _Session:
         worker.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.
         task.cancel()
 
-    async def _keep_saving(self) -> None:
-        try:
-            while True:
-                self._save_due.clear()
-                await self._checkpoint.save(self.progress)
-                self._save_at_records = len(self._checkpoint.journal.keys) + _MAX_RECORDS
-                await self._save_due.wait()
-        except Replaced as error:
-            self._end(error)
+    async def _keep_saving(self) -> NoReturn:
+        while True:
+            self._save_due.clear()
+            await self._checkpoint.save(self.progress)
+            self._save_at_records = len(self._checkpoint.journal.keys) + _MAX_RECORDS
+            await self._save_due.wait()

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+from ..errors import NotFound
 from ..ports.log import Segment
 from .handling import Handler
 from .progress import MAX_BYTES, Progress
@@ -113,7 +114,10 @@ class Fetcher:
         """Report events that retention has deleted at `offset`; return the segment, which skips them."""
         if segment.records and segment.records[0].offset == offset:
             return segment
-        first = (await self._log.bounds(*self._where)).first  # Some engines have harmless gaps.
+        bounds = await self._log.bounds(*self._where)  # Some engines have harmless gaps.
+        first = bounds.first
+        if bounds.next < offset:  # The consumer starts again, and `Checkpoint.load` deals with it.
+            raise NotFound(f"the partition ends at offset {bounds.next}, and was read up to {offset}")
         if segment.records:
             self._report_lost(min(first, segment.records[0].offset) - offset)
             return segment

@@ -126,7 +126,8 @@ class Handler:
             "trace": printable("".join(traceback.format_exception(error))[-_MAX_ERROR:]),
         }
         kept = [each for each in record.headers if each[0] not in {NUMBER, ONLY, *facts}]
-        publisher = self._runtime.bindings[subscription.dead_letter]
+        assert subscription.dead_letter is not None  # noqa: S101 - or `failed` would not give up
+        publisher = subscription.dead_letter.binding()
         put, target = publisher.stage(Record(record.value, record.key, (*kept, *facts.items())))
         delivery = Delivery(subscription, partition, (event,), attempt)
         with self._runtime.operations.begin("dead_letter", subscription.name, delivery):

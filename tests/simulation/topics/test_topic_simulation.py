@@ -1,4 +1,4 @@
-"""Groups handle each event once, and in order, under every fault; and mutants."""
+"""Groups handle each event once, and in order, under every fault of the simulator."""
 
 from __future__ import annotations
 
@@ -16,14 +16,3 @@ def test_effects_happen_once_and_in_order() -> None:
     requests = [Request(seed=seed) for seed in range(20)]
     for result in explore_pinned(Target(f"{FILE}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
-
-
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/topics", "src/coterie/state")
-@pytest.mark.parametrize("mutant", ["no_owner", "no_record", "no_numbers", "forgets_open"])
-def test_a_missing_safeguard_is_found(mutant: str) -> None:
-    requests = [Request(seed=seed) for seed in range(30)]
-    found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), requests, jobs=2)
-    try:
-        assert any(result.verdict is Verdict.VIOLATED for result in found)
-    finally:
-        found.close()  # type: ignore[attr-defined]

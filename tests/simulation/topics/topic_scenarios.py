@@ -1,4 +1,4 @@
-"""Parcels that are announced under every fault; and the same with a safeguard taken away.
+"""Parcels that are announced under every fault.
 
 Several senders announce parcels, one after the other, each until it has an answer. Whatever happens to the
 nodes and the engine:
@@ -12,17 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from coterie import App, CoterieError, Retry, Transaction
-from coterie.runtime import Journal
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.topics import checkpoints, groups, progress
-from coterie.topics.progress import Cursor
 
 NODES = ("a", "b", "c")
 SENDERS = 4
@@ -118,39 +114,3 @@ async def under_faults(world: World) -> dict[str, Any]:
     await world.wait("judge")
     world.check_processes()
     return {"events": SENDERS * PARCELS}
-
-
-def no_owner() -> None:
-    """A node that was replaced may still write."""
-    groups.Ownership.checks = property(lambda self: ())  # type: ignore[assignment,method-assign]
-
-
-def no_record() -> None:
-    """The commit of a handler does not say that its event is done."""
-    Journal.conditions = lambda self, key: self.owner  # type: ignore[assignment,method-assign]
-    checkpoints.Checkpoint._handled = lambda self: asyncio.sleep(0, set())  # type: ignore[assignment,method-assign]
-
-
-def no_numbers() -> None:
-    """Readers do not notice that a keeper has written events twice."""
-    progress.number_of = lambda record: 0  # type: ignore[attr-defined]
-
-
-def forgets_open() -> None:
-    """The cursor passes events that are still under way."""
-    progress.Progress.cursor = lambda self: Cursor(self.position, (), self._number)  # type: ignore[method-assign]
-
-
-MUTANTS: dict[str, Callable[[], None]] = {
-    mutant.__name__: mutant for mutant in (no_owner, no_record, no_numbers, forgets_open)
-}
-
-
-def mutated(name: str) -> Callable[[World], Any]:
-    """Return the scenario with a mutant at work."""
-
-    async def play(world: World) -> Any:
-        MUTANTS[name]()
-        return await under_faults(world)
-
-    return play

@@ -1,0 +1,401 @@
+"""What consumers do with bad input, when nodes come and go, and at their limits. All times are virtual."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from simulation.topics.virtual import FaultyCluster, simulate, until
+
+from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Topic, Transaction, Unavailable
+from coterie.context import current
+from coterie.errors import InvalidConfiguration
+from coterie.node import connect
+from coterie.ports.log import Record
+from coterie.topics import TopicBlock, outbox, progress
+
+TWICE = Retry(attempts=2)
+
+
+def virtual(test: Callable[..., Any]) -> Callable[..., None]:
+    @functools.wraps(test)
+    def run(**fixtures: Any) -> None:
+        simulate(functools.partial(test, **fixtures))
+
+    return run
+
+
+def declare(key: Callable[[int], str] | None = str, **options: Any) -> tuple[App, Topic[int], list[int]]:
+    app = App("post")
+    return app, app.topic("numbers", int, key=key, **{"partitions": 1} | options), []
+
+
+def collect(topic: Topic[Any], group: str = "collect", **options: Any) -> list[Event[Any]]:
+    events: list[Event[Any]] = []
+
+    @topic.subscribe_events(group=group, **options)
+    async def note(event: Event[Any]) -> None:
+        events.append(event)
+
+    return events
+
+
+def values(events: Sequence[Event[Any]]) -> list[Any]:
+    return [event.value for event in events]
+
+
+def held(cluster: FaultyCluster) -> int:
+    """Return how many events the consumers of the first node have in memory."""
+    owned = cluster.nodes[0].runtime.block(TopicBlock)._groups.owned.values()
+    return sum(each.worker.progress.count for each in owned if hasattr(each.worker, "progress"))
+
+
+@pytest.mark.parametrize("how", ["fails", "hangs"])
+@virtual
+async def test_a_stuck_key_with_thousands_of_events_stops_no_other(how: str) -> None:
+    app, numbers, seen = declare(lambda number: "other" if number % 100 == 99 else "stuck")
+    mended = asyncio.Event()
+
+    @numbers.subscribe(group="g", dead_letter=False, retry=TWICE)
+    async def handle(number: int) -> None:
+        if number == 0 and not mended.is_set():
+            assert how == "hangs"
+            await mended.wait()
+        seen.append(number)
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(10_000))
+        await asyncio.sleep(10)
+        assert seen == list(range(99, 10_000, 100))
+        assert (held(cluster), await handle.lag()) == (1, 9900)
+        await cluster.replace()
+        mended.set()
+        await until(lambda: len(seen) >= 10_000)
+        assert seen[100:] == [number for number in range(10_000) if number % 100 != 99]
+
+
+@virtual
+async def test_a_handler_that_never_ends_is_cancelled_and_a_long_one_is_not() -> None:
+    app, numbers, seen = declare()
+    letters = collect(numbers.dead_letters)
+
+    @numbers.subscribe(group="g", timeout_s=10, retry=TWICE)
+    async def handle(number: int) -> None:
+        seen.append(number)
+        await asyncio.sleep(number)
+
+    async with FaultyCluster(app, nodes=2):
+        await numbers.publish_many([10**6, 9, 0])  # The lease is 1 s.
+        await until(lambda: letters)
+    assert seen == [10**6, 9, 0, 10**6]
+    assert "did not end within 10 s" in letters[0].headers["error"]
+    assert "await asyncio.sleep(number)" in letters[0].headers["trace"]
+
+
+@virtual
+async def test_a_handler_that_ignores_its_cancellation_cannot_keep_its_partition_or_commit() -> None:
+    app, numbers, seen = declare()
+    counts = app.map("counts", int)
+
+    @numbers.subscribe(group="g")
+    async def handle(number: int) -> None:
+        seen.append(number)
+        for _ in range(10 if len(seen) == 1 else 0):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(2)
+        await counts.update("all", lambda count: count + 1, default=0)
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish(1)
+        await until(lambda: seen)
+        await cluster.add()
+        await cluster.nodes[0].drain(2)
+        await until(lambda: counts.get("all"), 1)
+        await asyncio.sleep(25)
+        assert await counts.get("all") == 1
+
+
+@pytest.mark.parametrize("error", [Fenced("my own lock"), asyncio.CancelledError(), ValueError("\udc80")])
+@virtual
+async def test_any_error_of_a_handler_is_an_attempt(error: BaseException) -> None:
+    app, numbers, seen = declare()
+    failed = app.topic("failed", int, partitions=2)
+    letters = collect(failed)
+
+    @numbers.subscribe(group="g", retry=TWICE, dead_letter=failed)
+    async def handle(number: int, txn: Transaction) -> None:
+        seen.append(number)
+        raise error
+
+    async with FaultyCluster(app):
+        await numbers.publish(7)
+        await until(lambda: letters)
+    assert (seen, values(letters), letters[0].headers["attempts"]) == ([7, 7], [7], "2")
+
+
+@virtual
+async def test_an_event_that_cannot_be_decoded_is_kept_and_its_batch_is_handled() -> None:
+    app, numbers, seen = declare(lambda _: "one")
+
+    @numbers.subscribe_many(group="g")
+    async def handle(batch: Sequence[int]) -> None:
+        seen.extend(batch)
+
+    async with FaultyCluster(app) as cluster:
+        records = [numbers.outgoing(1), Record(b"\xc1", "one"), numbers.outgoing(2)]
+        await cluster.log.append("post.numbers", 0, records)
+        await asyncio.sleep(2)
+        (letter,) = (await cluster.log.read("post.numbers-dead", 0, 0)).records
+    assert (seen, letter.record.value, dict(letter.record.headers)["attempts"]) == ([1, 2], b"\xc1", "1")
+
+
+@virtual
+async def test_a_batch_has_many_events_of_one_key_and_waits_only_until_it_is_full() -> None:
+    app, numbers, sizes = declare(lambda _: "one")
+
+    @numbers.subscribe_many(group="g", most=10, within_s=5)
+    async def handle(batch: Sequence[int]) -> None:
+        sizes.append(len(batch))
+
+    async with FaultyCluster(app):
+        await numbers.publish_many(range(25))
+        await until(lambda: sizes == [10, 10], 1)
+        await until(lambda: sizes == [10, 10, 5])
+
+
+@virtual
+async def test_retention_overtakes_a_running_consumer(caplog: pytest.LogCaptureFixture) -> None:
+    app, numbers, seen = declare(retention_s=5)
+    go = asyncio.Event()
+
+    @numbers.subscribe(group="g")
+    async def handle(number: int) -> None:
+        await go.wait()
+        seen.append(number)
+
+    async with FaultyCluster(app):
+        await numbers.publish_many(range(3000))
+        await asyncio.sleep(15)
+        go.set()
+        await numbers.publish(-1)
+        await until(lambda: -1 in seen)
+    assert f"retention deleted up to {3001 - len(seen)} events of partition 0" in caplog.text
+
+
+@virtual
+async def test_another_number_of_partitions_is_refused_and_the_others_continue() -> None:
+    app, numbers, _ = declare()
+    events = collect(numbers)
+    changed, wider, _ = declare(partitions=4)
+    async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(1)
+        cluster.app = changed
+        with pytest.raises(InvalidArgument, match="declared with 4 partitions"):
+            await cluster.add()
+        async with connect(changed, ports=cluster.nodes[0].runtime.ports):
+            for id_ in ("", "through the outbox"):
+                with pytest.raises(InvalidArgument, match="declared with 4 partitions"):
+                    await wider.publish(1, id=id_)
+        await numbers.publish(2)
+        await until(lambda: values(events) == [2])
+
+
+@virtual
+async def test_a_new_group_starts_at_an_offset_and_latest_is_decided_once() -> None:
+    app, numbers, _ = declare()
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(5))
+        cluster.app, newer, _ = declare()
+        groups = [collect(newer, f"g{n}", start=start) for n, start in enumerate((3, {0: 4}, "latest", 99))]
+        await cluster.add()  # Two versions run side by side, and only one has these groups.
+        await asyncio.sleep(3)
+        await cluster.kill(1)
+        await numbers.publish(5)
+        await cluster.add()
+        await until(lambda: list(map(values, groups)) == [[3, 4, 5], [4, 5], [5], [5]])
+
+
+@pytest.mark.parametrize("drain_s", [None, 6])
+@virtual
+async def test_a_shutdown_redelivers_nothing_that_was_done(drain_s: float | None) -> None:
+    app, numbers, seen = declare()
+
+    @numbers.subscribe(group="g")
+    async def handle(number: int) -> None:
+        await asyncio.sleep(number / 10 if current().node == "post-1" else 0)
+        seen.append((number, current().node))
+
+    async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(2)
+        await cluster.add()
+        await numbers.publish_many([1000, *range(40)])
+        await asyncio.sleep(0.55)
+        if drain_s:
+            await cluster.nodes[0].drain(drain_s)
+        await cluster.nodes[0].close()
+        await asyncio.sleep(3)
+    assert sorted(number for number, _ in seen) == [*range(40), 1000]
+    assert sum(node == "post-1" for _, node in seen) == (40 if drain_s else 6)
+
+
+@virtual
+async def test_a_rebalance_of_sixteen_stops_only_the_partitions_that_move() -> None:
+    app, numbers, _ = declare(None, partitions=32)
+    handled: dict[int, list[tuple[float, str, int]]] = {partition: [] for partition in range(32)}
+
+    @numbers.subscribe_events(group="g", concurrency=1)
+    async def handle(event: Event[int]) -> None:
+        await asyncio.sleep(0.1)
+        handled[event.partition].append((asyncio.get_running_loop().time(), current().node, event.offset))
+
+    async with FaultyCluster(app, nodes=15) as cluster:
+        await asyncio.sleep(2)
+        await numbers.publish_many(range(32 * 25))
+        await asyncio.sleep(0.5)
+        await cluster.add()
+        await asyncio.sleep(2.5)
+    assert set(Counter(each[-1][1] for each in handled.values()).values()) == {2}
+    assert sum(each[0][1] != each[-1][1] for each in handled.values()) == 2
+    for each in handled.values():
+        assert [offset for *_, offset in each] == list(range(25))
+        assert all(after[0] - before[0] < 0.101 for before, after in pairwise(each) if before[1] == after[1])
+
+
+@virtual
+async def test_more_nodes_than_partitions_share_work_that_needs_no_order() -> None:
+    app, numbers, _ = declare()
+    counts = app.map("counts", int)
+
+    @numbers.subscribe(group="g", ordered=False, concurrency=2)
+    async def handle(number: int) -> None:
+        await asyncio.sleep(1)
+        await counts.update(current().node, lambda count: count + 1, default=0)
+
+    async with FaultyCluster(app, nodes=4):
+        await asyncio.sleep(2)
+        await numbers.publish_many(range(40))
+        await asyncio.sleep(6)
+        assert [item.value async for item in counts.scan()] == [10] * 4
+
+
+@pytest.mark.parametrize(("keys", "partitions", "commits"), [(1, 1, 10), (1000, 1, 70), (1, 4, 60)])
+@virtual
+async def test_publishers_share_appends_and_handlers_share_commits(
+    keys: int, partitions: int, commits: int
+) -> None:
+    app, numbers, _ = declare(
+        lambda number: str(number % keys) if partitions == 1 else "", partitions=partitions
+    )
+    counts = app.map("counts", int)
+
+    @numbers.subscribe(group="g")
+    async def handle(number: int, txn: Transaction) -> None:
+        txn.put(counts, str(number % keys), await txn.get(counts, str(number % keys), 0) + 1)
+
+    async with FaultyCluster(app) as cluster:
+        await asyncio.gather(*map(numbers.publish, range(2000)))
+        await asyncio.sleep(5)
+        assert sum([item.value async for item in counts.scan()]) == 2000
+        assert cluster.writes.count("append post.numbers") <= 4
+        assert sum("/map/" in write for write in cluster.writes) <= commits
+        assert not (await cluster.store.scan("post/topic/done/")).entries
+
+
+@virtual
+async def test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt() -> None:
+    app, numbers, _ = declare(lambda _: "one")
+    rows = app.map("rows", int)
+
+    @numbers.subscribe(group="g", retry=Retry(attempts=1))
+    async def handle(number: int, txn: Transaction) -> None:
+        assert await txn.get(rows, "limit", 4) >= number
+        txn.put(rows, f"row/{number}", len(await txn.scan(rows, "row/", limit=9)) if number == 2 else number)
+
+    async with FaultyCluster(app):
+        await numbers.publish_many(range(5))
+        await until(lambda: rows.get("row/4"))
+        await rows.put("limit", 5)
+        await numbers.publish(5)
+        await until(lambda: rows.get("row/5"))
+        assert [item.value async for item in rows.scan("row/")] == list(range(6))
+
+
+@virtual
+async def test_memory_is_bounded_in_bytes() -> None:
+    app = App("post")
+    blobs, blob = app.topic("blobs", bytes, partitions=1), bytes(500_000)
+
+    @blobs.subscribe(group="g")
+    async def handle(_blob: bytes) -> None:
+        raise Unavailable("not now")
+
+    async with FaultyCluster(app) as cluster:
+        results = await asyncio.gather(*(blobs.publish(blob) for _ in range(80)), return_exceptions=True)
+        assert {type(each) for each in results} == {type(None), Overloaded}
+        await asyncio.sleep(2)
+        assert progress.MAX_BYTES <= held(cluster) * len(blob) < 2 * progress.MAX_BYTES
+
+
+@virtual
+async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "_MAX_EVENTS", 1200)  # More than a page of a scan.
+    app, numbers, accepted = declare(lambda _: "one")
+    events = collect(numbers)
+
+    @app.transactional
+    async def publish(txn: Transaction) -> list[int]:
+        more = list(range(len(accepted), len(accepted) + 50))
+        for number in more:
+            txn.publish(numbers, number)
+        return more
+
+    async with FaultyCluster(app) as cluster:
+        cluster.once("append", ("slow", 10))
+        with pytest.raises(Overloaded, match="outbox of partition 0"):  # noqa: PT012
+            while len(accepted) < 1500:
+                accepted += await publish()
+        await asyncio.sleep(15)
+        accepted += await publish()
+        await until(lambda: values(events) == accepted)
+
+
+@virtual
+async def test_a_bad_key_fails_only_its_own_publisher() -> None:
+    app, numbers, _ = declare(chr)
+    async with FaultyCluster(app):
+        results = await asyncio.gather(*map(numbers.publish, (65, 0, 0xDC80)), return_exceptions=True)
+    assert [type(each) for each in results] == [type(None), InvalidArgument, InvalidArgument]
+
+
+@virtual
+async def test_idle_partitions_cost_nothing() -> None:
+    app, numbers, _ = declare(partitions=64)
+    collect(numbers)
+    async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(3)
+        cluster.calls.clear()
+        cluster.writes.clear()
+        await asyncio.sleep(30)
+        assert (cluster.writes, cluster.calls["scan"]) == ([], 12)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"start": -1}, "an offset"),
+        ({"start": "first"}, "earliest"),
+        ({"start": {1: 0}}, "partitions 0 to 0"),
+        ({"timeout_s": 0}, "timeout_s"),
+        ({"dead_letter": "failed"}, "cannot go to"),
+        ({"dead_letter": App("post").topic("words", str)}, "cannot go to"),
+    ],
+)
+def test_options_that_make_no_sense_are_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfiguration, match=message):
+        collect(declare()[1], **options)

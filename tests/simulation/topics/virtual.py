@@ -1,0 +1,142 @@
+"""A `Cluster` on the simulator's clock, whose writes for topics can be made to go wrong one by one."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from coterie import App, CoterieError, Unavailable
+from coterie.ports.store import Commit
+from coterie.testing import Cluster
+from coterie.testing.simulation import World
+from coterie.testing.simulation.world import run
+
+Fault = tuple[str, float]
+"""What happens to a write, and for how many seconds:
+
+* `lost`: it takes effect, and its answer is lost;
+* `late`: it fails, and takes effect later;
+* `slow`: it takes longer;
+* `frozen`: its node cannot reach the Store, loses its lease, and then goes ahead with the write;
+* `killed`: it takes effect, and its node dies. Another node starts.
+"""
+
+
+def simulate(scenario: Callable[[], Awaitable[Any]], seed: int = 0) -> Any:
+    """Run `scenario` in virtual time; return its result, or raise its error."""
+    ended: list[Any] = []
+
+    async def host() -> None:
+        ended.extend(await asyncio.gather(scenario(), return_exceptions=True))
+
+    async def main(world: World) -> None:
+        await world.start("host", host)
+        await world.wait("host")
+
+    run(main, seed=seed)
+    if isinstance(ended[0], BaseException):
+        raise ended[0]
+    return ended[0]
+
+
+async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:
+    """Wait until `met` returns something true, for up to so many virtual seconds."""
+    for _ in range(int(within_s / 0.25) + 1):
+        found = met()
+        if await found if inspect.isawaitable(found) else found:
+            return
+        await asyncio.sleep(0.25)
+    raise AssertionError(f"not within {within_s} s: {inspect.getsource(met).strip()}")
+
+
+class FaultyCluster(Cluster):
+    """Asks `fault` about each write: by the keys that it puts or deletes, or `append` and a topic."""
+
+    def __init__(self, app: App, nodes: int = 1) -> None:
+        super().__init__(app, nodes=nodes)
+        self.fault: Callable[[str], Fault | None] = lambda _: None
+        self.writes: list[str] = []
+        self.calls: Counter[str] = Counter()
+        self.frozen: dict[str, float] = {}
+        self.tasks: list[asyncio.Task[Any]] = []
+
+    def once(self, part: str, fault: Fault) -> None:
+        """Let the next write whose description has `part` meet a fault."""
+        left = [fault]
+        self.fault = lambda write: left.pop() if left and part in write else None
+
+    async def _open_engine(self) -> None:
+        await super()._open_engine()
+        self.store, self.log = self._engine.store, self._engine.log
+        append = self.log.append
+        self.log.append = lambda topic, *rest: self.write(
+            "", f"append {topic}", partial(append, topic, *rest)
+        )
+
+    def _store_of(self, name: str, store: Any) -> Any:
+        return _Store(self, name)
+
+    async def write(self, node: str, what: str, apply: Callable[[], Awaitable[int]]) -> int:
+        self.writes.append(what)
+        kind, seconds = self.fault(what) or ("slow", 0.002)
+        if kind == "frozen":
+            self.frozen[node] = asyncio.get_running_loop().time() + seconds
+        if kind in {"slow", "frozen"}:
+            await asyncio.sleep(seconds)
+            return await apply()
+        self.tasks.append(asyncio.create_task(_later(seconds, apply)))
+        if kind == "killed":
+            self.tasks.append(asyncio.create_task(_later(0.001, partial(self.replace, node))))
+        await asyncio.sleep(0.002)
+        raise Unavailable("no answer")
+
+    async def replace(self, name: str = "") -> None:
+        """Kill a node, by default the oldest, and start another."""
+        names = [node.name for node in self.nodes]
+        if names:
+            await self.kill(names.index(name) if name in names else 0)
+            await self.add()
+
+
+async def _later(seconds: float, work: Callable[[], Awaitable[object]]) -> None:
+    await asyncio.sleep(seconds)
+    with suppress(CoterieError):
+        await work()
+
+
+class _Store:
+    """The Store as one node reaches it."""
+
+    def __init__(self, cluster: FaultyCluster, node: str) -> None:
+        self._cluster, self._node, self._inner = cluster, node, cluster.store
+        self.guarantees = self._inner.guarantees
+
+    def __getattr__(self, name: str) -> Any:
+        async def call(*args: Any, **options: Any) -> Any:
+            self._cluster.calls[name] += 1
+            await self._thaw()
+            return await getattr(self._inner, name)(*args, **options)
+
+        return call
+
+    async def _thaw(self) -> None:
+        await asyncio.sleep(self._cluster.frozen.get(self._node, 0) - asyncio.get_running_loop().time())
+
+    async def commit(self, commit: Commit) -> int:
+        await self._thaw()
+        what = " ".join((*(put.key for put in commit.puts), *commit.deletes))
+        apply = partial(self._inner.commit, commit)
+        return await (self._cluster.write(self._node, what, apply) if "/topic/" in what else apply())
+
+    async def watch(self, prefix: str) -> Any:
+        async with self._inner.watch(prefix) as batches:
+            async for batch in batches:
+                await self._thaw()
+                if self._node in self._cluster.frozen:  # It writes before it hears the news.
+                    await asyncio.sleep(0.05)
+                yield batch
