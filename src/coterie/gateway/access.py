@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
 from .config import GatewayConfig
+from .exchange import ResponseHeaders
 from .problems import HttpError
 from .request import Headers
 
@@ -29,15 +30,28 @@ class Access:
         hosts = config.trusted_hosts
         self._hosts = None if hosts is None else frozenset(host.lower() for host in hosts)
         self._same_site_only = not config.token and not config.allow_cross_site
+        self._origins = frozenset(origin.encode() for origin in config.topic_origins)
 
     def check(self, method: str, path: str, headers: Headers) -> None:
         """Raise `HttpError` with 401 or 403, or `PermissionDenied`, unless the request may go on."""
         if self._hosts is not None:
             self._check_host(headers)
         if self._same_site_only and (b"origin" in headers or b"sec-fetch-site" in headers):
-            _check_same_site(method, headers)
-        if self._authorization and path not in OPEN_PATHS:
-            self._check_token(headers.get(b"authorization"))
+            _check_same_site(method, headers, "set a token, or allow_cross_site if any page may call")
+        if path not in OPEN_PATHS:
+            self.check_token(headers)
+
+    def check_origin(self, headers: Headers) -> ResponseHeaders:
+        """Raise `PermissionDenied` unless the page may follow topics; return the CORS headers that it needs.
+
+        Browsers let any page open a WebSocket, and send cookies with it. So this applies with a token, too.
+        """
+        if self._hosts is not None:
+            self._check_host(headers)
+        if (origin := headers.get(b"origin", b"")) in self._origins:
+            return [(b"access-control-allow-origin", origin), (b"vary", b"origin")]
+        _check_same_site("GET", headers, "add its origin to topic_origins")
+        return []
 
     def _check_host(self, headers: Headers) -> None:
         host = headers.get(b"host", b"").decode("latin-1").lower()
@@ -48,7 +62,11 @@ class Access:
                 hint="use 127.0.0.1 or localhost, or add the name to trusted_hosts, or set a token",
             )
 
-    def _check_token(self, given: bytes | None) -> None:
+    def check_token(self, headers: Headers) -> None:
+        """Raise a 401 if the node has a token and the request does not have it."""
+        if not self._authorization:
+            return
+        given = headers.get(b"authorization")
         if given is None:
             raise _unauthorized("this needs a token", b"Bearer")
         scheme, _, rest = given.partition(b" ")
@@ -67,7 +85,7 @@ def _unauthorized(message: str, challenge: bytes) -> HttpError:
     )
 
 
-def _check_same_site(method: str, headers: Headers) -> None:
+def _check_same_site(method: str, headers: Headers, hint: str) -> None:
     if method == "GET" and headers.get(b"sec-fetch-dest") == b"document":
         return  # A user has followed a link. The page with the link cannot read the answer.
     site = headers.get(b"sec-fetch-site", b"none")
@@ -79,5 +97,4 @@ def _check_same_site(method: str, headers: Headers) -> None:
     if site not in {b"none", b"same-origin"} or not same:
         raise PermissionDenied(
             "a web page of another site may not call this node",
-            hint="set a token, or allow_cross_site if any page may call",
-        )
+hint=hint        )

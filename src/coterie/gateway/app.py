@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
+from contextlib import suppress
 from collections.abc import Callable, Iterable
 
 import msgspec
@@ -18,7 +20,7 @@ from ..telemetry import Counter, Family, Histogram, gauge
 from .access import Access
 from .backend import Backend
 from .config import GatewayConfig
-from .exchange import Exchange, ResponseHeaders
+from .exchange import JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
 from .pages import Pages
 from .problems import PROBLEM_HEADERS, HttpError, Problem, internal_problem, problem_of
@@ -34,12 +36,12 @@ from .request import (
     timeout,
 )
 from .streams import send_stream
+from .topics import TopicStreams
 
 __all__ = ["Gateway", "create_asgi"]
 
 logger: logging.Logger = logging.getLogger("coterie.gateway")
 
-_JSON: ResponseHeaders = [(b"content-type", b"application/json")]
 
 
 def create_asgi(
@@ -67,6 +69,7 @@ class Gateway:
             for method in service.methods.values()
         }
         self._pages = Pages(backend, config, self.collect)
+        self.topics: TopicStreams = TopicStreams(backend, config, self._access, (clock or time).time)
         self._running: set[RequestGuard] = set()
         self._requests = Counter(
             "coterie_http_requests_total",
@@ -91,6 +94,7 @@ class Gateway:
 
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 503."""
+        self.topics.end()
         for guard in tuple(self._running):
             guard.close()
 
@@ -98,21 +102,23 @@ class Gateway:
         """Return the gateway's own metrics."""
         running = gauge("coterie_http_requests_running", "HTTP requests being answered.", self.running)
         families = [self._requests.family(), self._latency.family(), self._disconnects.family(), running]
+        families.append(gauge("coterie_http_topic_streams", "Clients of topics.", len(self.topics.open)))
         for source in self.sources:
             families.extend(source())
         return families
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await _not_http(scope, receive, send)
+        if scope["type"] == "lifespan":
+            await _lifespan(receive, send)
             return
         started = self._monotonic()
-        exchange = Exchange(scope, send)
+        exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, send)
+        if exchange.websocket:
+            await receive()  # websocket.connect
         method = self._methods.get(exchange.path)
         guard = RequestGuard(receive, body_timeout_s=self._config.body_timeout_s)
         try:
             with guard:
-                self._admit(guard)
                 try:
                     await self._answer(exchange, method, guard, receive)
                 finally:
@@ -135,12 +141,18 @@ class Gateway:
     ) -> None:
         headers = exchange.headers
         check_head(exchange.scope, headers, self._config.max_head_bytes)
+        if method is None and exchange.path.startswith(TOPICS):
+            await self.topics.answer(exchange, guard, receive)
+            return
+        self._admit(guard)
         self._access.check(exchange.method, exchange.path, headers)
+        if exchange.websocket:
+            raise NotFound("there is no WebSocket at this path", hint=f"topics have one at {TOPICS}NAME")
         if method is None:
             await self._page(exchange)
             return
         if exchange.method != "POST":
-            await _answer_other_method(exchange, b"POST, OPTIONS")
+            await exchange.answer_other_method(b"POST, OPTIONS")
             return
         timeout_s, call_metadata = timeout(headers, method, self._config), metadata(headers)
         body = await read_body(receive, headers, self._config.max_body_bytes)
@@ -152,13 +164,13 @@ class Gateway:
             return
         result = await self._backend.invoke(method, given, timeout_s=timeout_s, metadata=call_metadata)
         guard.answered()
-        await exchange.respond(200, _JSON, method.result.encode_json(result))
+        await exchange.respond(200, JSON, method.result.encode_json(result))
 
     async def _page(self, exchange: Exchange) -> None:
         if exchange.path not in self._pages:
             raise self._no_such_path(exchange.path)
         if exchange.method not in {"GET", "HEAD"}:
-            await _answer_other_method(exchange, b"GET, HEAD, OPTIONS")
+            await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
             return
         page = self._pages.get(exchange)
         await exchange.respond(page.status, [(b"content-type", page.content_type)], page.body)
@@ -180,7 +192,9 @@ class Gateway:
         problem, headers = self._problem(error, exchange.path)
         encoded = msgspec.json.encode(problem)
         if exchange.stream is not None:
-            await exchange.send_part(exchange.stream.error(encoded), more=False)
+            with suppress(OSError):  # The client has left, or reads nothing.
+                async with asyncio.timeout(self._config.stall_timeout_s):
+                    await exchange.end_stream(encoded)
         elif not exchange.status:
             if isinstance(error, TooLarge):
                 headers = [*headers, (b"connection", b"close")]  # The rest of the body is not read.
@@ -201,31 +215,16 @@ class Gateway:
         else:
             labels = ("", exchange.path if exchange.path in self._pages else "")
         self._requests.add((*labels, str(exchange.status)))
-        self._latency.observe(labels, seconds)
+        if method is not None or exchange.stream is None:  # How long a client follows a topic is no latency.
+            self._latency.observe(labels, seconds)
 
 
 def _loop_time() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def _answer_other_method(exchange: Exchange, allowed: bytes) -> None:
-    if exchange.method == "OPTIONS":
-        await exchange.respond(204, [(b"allow", allowed)], b"")
-        return
-    raise HttpError(
-        405,
-        f"{exchange.path} does not take {exchange.method[:20]}",
-        hint=f"it takes {allowed.decode()}",
-        headers=[(b"allow", allowed)],
-    )
-
-
-async def _not_http(scope: Scope, receive: Receive, send: Send) -> None:
-    if scope["type"] == "websocket":
-        await receive()
-        await send({"type": "websocket.close", "code": 1003, "reason": "this is not a WebSocket endpoint"})
-        return
-    # Lifespan: there is nothing to start or stop here.
+async def _lifespan(receive: Receive, send: Send) -> None:
+    """Confirm each step: the gateway has nothing to start or stop."""
     while True:
         message = await receive()
         await send({"type": f"{message['type']}.complete"})

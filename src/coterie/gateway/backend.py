@@ -12,6 +12,7 @@ from ..telemetry import Family
 
 if TYPE_CHECKING:
     from ..topics import Topic
+    from ..topics.reading import Tail
 
 __all__ = ["Backend", "DeclaredErrors"]
 
@@ -47,6 +48,10 @@ class Backend(Protocol):
     @property
     def topics(self) -> Mapping[str, Topic[Any]]:
         """The topics, by name."""
+        ...
+
+    def tail(self, topic: Topic[Any]) -> Tail[Any]:
+        """Return what reads one of the topics."""
         ...
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -27,6 +28,14 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     token then allows only those of this machine, so that no web page can reach it by DNS rebinding."""
     allow_cross_site: bool = False
     """Whether a web page of another origin may call a node that has no token."""
+    topics: tuple[str, ...] = ()
+    """The topics that clients may follow at `/topics/NAME`."""
+    topic_origins: tuple[str, ...] = ()
+    """Other origins whose web pages may follow these topics, such as `https://shop.example`."""
+    max_topic_streams: int = 512
+    """How many clients may follow topics at the same time. They do not count towards `max_requests`."""
+    heartbeat_s: float = 10.0
+    """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
     timeout_s: float = 5.0
     """The timeout of a call whose request sets none, in seconds."""
     max_timeout_s: float = 300.0
@@ -59,11 +68,12 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "head_timeout_s",
             "stall_timeout_s",
             "keep_alive_s",
+            "heartbeat_s",
         ):
             value = getattr(self, name)
             if not 0 < value <= 86400:
                 raise InvalidConfiguration(f"{name} must be above 0 and at most 86400 seconds, not {value!r}")
-        for name in ("max_body_bytes", "max_head_bytes", "max_connections", "max_requests"):
+        for name in ("max_body_bytes", "max_head_bytes", "max_connections", "max_requests", "max_topic_streams"):
             value = getattr(self, name)
             if not 1 <= value <= 1 << 30:
                 raise InvalidConfiguration(f"{name} must be between 1 and 2**30, not {value!r}")
@@ -80,6 +90,12 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             )
         if " " in self.token:
             raise InvalidConfiguration("token must not hold a space")
+        for origin in self.topic_origins:
+            if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9._:\[\]-]+", origin):
+                raise InvalidConfiguration(
+                    f"topic_origins: {origin!r} is not an origin",
+                    hint="write scheme://host or scheme://host:port, in lower case and without a path",
+                )
         self.host_and_port()
 
     def __repr__(self) -> str:

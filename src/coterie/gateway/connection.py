@@ -6,6 +6,7 @@ import asyncio
 import functools
 import logging
 import re
+from collections.abc import Callable
 from email.utils import formatdate
 from http import HTTPStatus
 from typing import TYPE_CHECKING, cast
@@ -14,10 +15,11 @@ from urllib.parse import unquote
 import h11
 import msgspec
 
+from ..background import wait_at_most
 from ..errors import Overloaded
 from ..forks import own_descriptor, return_to_children
 from .app import Gateway
-from .exchange import ResponseHeaders
+from .exchange import DRAINS, TOPICS, ResponseHeaders
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
 from .request import Message, Scope
 
@@ -34,6 +36,9 @@ _MOST_BUFFERED = 64 * 1024
 """How many bytes wait for the app before the client has to."""
 _ABORT_BEYOND = 2
 """Beyond this multiple of the limit, a connection is closed without an answer."""
+_CLOSE_S = 0.5
+"""How long the client of a WebSocket may take to confirm its end."""
+_EXTENSIONS: dict[str, object] = {"websocket.http.response": {}, DRAINS: {}}
 _PARTS = (h11.Request, h11.Data, h11.EndOfMessage)
 _PHRASES = {each.value: each.phrase.encode() for each in HTTPStatus}
 _CLOSE = (b"connection", b"close")
@@ -59,6 +64,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._read = bytearray(_READ_BYTES)
         self._request: _Request | None = None
         """The latest request."""
+        self._upgraded: Callable[[bytes], None] | None = None
+        """Takes what arrives after an upgrade. To h11, the request that asked for it stays unanswered."""
         self._excess = False
         """Whether there were too many connections when this one came."""
         self._lone_line_ends = False
@@ -97,7 +104,9 @@ class HttpConnection(asyncio.BufferedProtocol):
         return self._read
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self._http.our_state is not h11.CLOSED:
+        if self._upgraded is not None:
+            self._upgraded(bytes(self._read[:nbytes]))
+        elif self._http.our_state is not h11.CLOSED:
             data = bytes(self._read[:nbytes])
             if not data.count(b"\n") == data.count(b"\r\n") == data.count(b"\r"):
                 self._lone_line_ends = True
@@ -148,10 +157,17 @@ class HttpConnection(asyncio.BufferedProtocol):
             raise Overloaded(
                 "there are too many connections", hint="try again later, or keep fewer connections open"
             )
-        self._request = _Request(self, _scope(head))
+        scope = _scope(head)
+        self._request = _Upgrade(self, scope, head) if _wants_websocket(scope) else _Request(self, scope)
         task = asyncio.create_task(self._request.run(self.shared.app))
         self.shared.tasks.add(task)
         task.add_done_callback(self.shared.tasks.discard)
+
+    def upgrade(self, received: Callable[[bytes], None]) -> None:
+        """Pass everything behind the present request to another protocol."""
+        self._upgraded = received
+        self.transport.resume_reading()
+        received(self._http.trailing_data[0])
 
     def read_on(self) -> None:
         """Let the client send more of the body."""
@@ -321,6 +337,43 @@ class _Request:
         connection.respond(start, message.get("body", b""), more=message.get("more_body", False))
 
 
+class _Upgrade(_Request):
+    """A request for a WebSocket. Until the app accepts it, it can be refused like any other request."""
+
+    def __init__(self, connection: HttpConnection, scope: Scope, head: h11.Request) -> None:
+        from .websocket import WebSocket
+
+        super().__init__(connection, {**scope, "type": "websocket"})
+        self._websocket = WebSocket(head, connection.transport)
+
+    async def receive(self) -> Message:
+        await super().receive()  # It returns once for the empty body, and then when the client has left.
+        return {"type": "websocket.disconnect" if self._finished else "websocket.connect"}
+
+    async def send(self, message: Message) -> None:
+        kind = message["type"].removeprefix("websocket.")
+        if kind.startswith("http."):
+            await super().send({**message, "type": kind})
+            return
+        await self._connection.writable.wait()
+        if self._finished or self._connection.transport.is_closing():
+            return
+        self._websocket.send(message)
+        if kind == "accept":
+            self._connection.upgrade(self._websocket.received)
+        elif kind == "close":
+            await wait_at_most(self._news, _CLOSE_S)
+
+
+def _wants_websocket(scope: Scope) -> bool:
+    """Return whether a request is the handshake of a WebSocket. Other upgrades are ignored."""
+    if scope["method"] != "GET" or not scope["path"].startswith(TOPICS):
+        return False
+    headers = dict(scope["headers"])
+    has_body = b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0"
+    return headers.get(b"upgrade", b"").lower() == b"websocket" and not has_body
+
+
 def _scope(head: h11.Request) -> Scope:
     """Return a request as ASGI describes it; refuse one that a proxy may have read in another way."""
     headers = list(head.headers)
@@ -344,4 +397,5 @@ def _scope(head: h11.Request) -> Scope:
         "raw_path": target[2],
         "query_string": target[3] or b"",
         "headers": headers,
+        "extensions": _EXTENSIONS,
     }

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from http import HTTPStatus
+from typing import ClassVar
 
-from .request import Headers, Scope, Send
+from .problems import HttpError, Problem
+from .request import Headers, Message, Scope, Send
 
-__all__ = ["NDJSON", "SSE", "Exchange", "ResponseHeaders", "StreamFormat", "stream_format"]
+__all__ = ["DRAINS", "JSON", "NDJSON", "SSE", "TOPICS", "Exchange", "ResponseHeaders", "StreamFormat", "WebSocketExchange", "stream_format"]
 
 ResponseHeaders = list[tuple[bytes, bytes]]
+
+JSON: ResponseHeaders = [(b"content-type", b"application/json")]
+TOPICS = "/topics/"
+DRAINS = "coterie.drains"
+"""The ASGI extension by which the gateway's own server says that it ends streams when it shuts down."""
+_NORMAL, _TRY_AGAIN_LATER = 1000, 1013
+"""Close codes of WebSocket."""
 
 
 class Exchange:
@@ -17,12 +26,14 @@ class Exchange:
 
     __slots__ = ("_lock", "_send", "extra", "headers", "method", "path", "root", "scope", "status", "stream")
 
+    websocket: ClassVar[bool] = False
+
     def __init__(self, scope: Scope, send: Send) -> None:
         self._send = send
         self._lock: asyncio.Lock | None = None
         self.scope: Scope = scope
         self.headers: Headers = dict(scope["headers"])
-        self.method: str = scope["method"]
+        self.method: str = scope.get("method", "GET")
         self.root: str = scope.get("root_path", "")
         self.path: str = _below(self.root, scope["path"])
         self.extra: ResponseHeaders = []
@@ -39,6 +50,17 @@ class Exchange:
         self.status = status
         # The response to HEAD has the length of the body, but not the body.
         await self._send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
+
+    async def answer_other_method(self, allowed: bytes) -> None:
+        """Answer OPTIONS with the `allowed` methods; raise a 405 for any other method."""
+        if self.method != "OPTIONS":
+            raise HttpError(
+                405,
+                f"{self.path} does not take {self.method[:20]}",
+                hint=f"it takes {allowed.decode()}",
+                headers=[(b"allow", allowed)],
+            )
+        await self.respond(204, [(b"allow", allowed)], b"")
 
     async def start_stream(self, stream: StreamFormat) -> None:
         """Send the head of a streamed response, unless that was done before."""
@@ -62,6 +84,38 @@ class Exchange:
     async def send_part(self, part: bytes, *, more: bool = True) -> None:
         """Send a part of a streamed response. Waits while the client is slow to read."""
         await self._send({"type": "http.response.body", "body": part, "more_body": more})
+
+    async def end_stream(self, problem: bytes = b"") -> None:
+        """End a streamed response, with a `problem` in JSON if it has failed."""
+        await self.send_part(self.stream.error(problem) if problem and self.stream else b"", more=False)
+
+
+class WebSocketExchange(Exchange):
+    """A WebSocket. A stream is its text messages, and a whole response refuses its handshake."""
+
+    __slots__ = ()
+
+    websocket = True
+
+    async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
+        self.status = status
+        if "websocket.http.response" in self.scope.get("extensions", ()):
+            await self._send({"type": "websocket.http.response.start", "status": status, "headers": headers})
+            await self._send({"type": "websocket.http.response.body", "body": body})
+        else:
+            await self._send({"type": "websocket.close"})  # The server answers 403.
+
+    async def start_stream(self, stream: StreamFormat) -> None:
+        await self._send({"type": "websocket.accept"})
+        self.status, self.stream = HTTPStatus.SWITCHING_PROTOCOLS.value, stream
+
+    async def send_part(self, part: bytes, *, more: bool = True) -> None:
+        await self._send({"type": "websocket.send", "text": part.decode()})
+
+    async def end_stream(self, problem: bytes = b"") -> None:
+        if problem:
+            await self.send_part(b'{"type":"error","problem":%b}' % problem)
+        await self._send({"type": "websocket.close", "code": _TRY_AGAIN_LATER if problem else _NORMAL})
 
 
 class StreamFormat:

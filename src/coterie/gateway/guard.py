@@ -106,7 +106,7 @@ class RequestGuard:
         self._watcher = loop.create_task(self._wait_disconnected())
 
     async def _wait_disconnected(self) -> None:
-        while (await self._receive())["type"] != "http.disconnect":
+        while (await self._receive())["type"] not in {"http.disconnect", "websocket.disconnect"}:
             pass
         self._cancel(_Reason.DISCONNECTED)
 

@@ -107,6 +107,7 @@ class HttpServer:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         self._shared.draining = True
+        self.gateway.topics.end()
         await self._accept_backlog()
         return_to_children(self._descriptor)
         self._server.close()

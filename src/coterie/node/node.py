@@ -13,6 +13,7 @@ from ..runtime import Block, NodeConfig, Observer, Ports, Runtime
 from ..services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
 from ..telemetry import Family, gauge
 from ..topics import Topic
+from ..topics.reading import Tail
 from ..version import __version__
 from .blocks import BLOCKS
 from .facts import NodeFacts
@@ -184,6 +185,10 @@ class Node:
     @property
     def topics(self) -> Mapping[str, Topic[Any]]:
         return self.app.declared(Topic)
+
+    def tail(self, topic: Topic[Any]) -> Tail[Any]:
+        tail: Tail[Any] = self.runtime.bindings[Tail, topic]
+        return tail
 
     @property
     def errors(self) -> ErrorRegistry:

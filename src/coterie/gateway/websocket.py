@@ -1,0 +1,57 @@
+"""WebSockets on the gateway's own server. wsproto does the handshake and the framing (RFC 6455).
+
+The gateway only sends. What a client sends is dropped as it arrives, so it takes no memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import h11
+from wsproto import ConnectionType, WSConnection
+from wsproto.connection import ConnectionState
+from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, TextMessage
+from wsproto.utilities import RemoteProtocolError
+
+from .request import Message
+
+__all__ = ["WebSocket"]
+
+_MAX_UNREAD_BYTES = 2 * 1024 * 1024
+
+
+class WebSocket:
+    """The frames of one connection. Raises `h11.RemoteProtocolError` if `head` is no valid handshake."""
+
+    def __init__(self, head: h11.Request, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._frames = WSConnection(ConnectionType.SERVER)
+        try:
+            self._frames.initiate_upgrade_connection(list(head.headers), head.target)
+        except (RemoteProtocolError, h11.ProtocolError, UnicodeError) as error:
+            raise h11.RemoteProtocolError(f"WebSocket: {error}") from error
+
+    def send(self, message: Message) -> None:
+        """Write the ASGI message `websocket.accept`, `websocket.send` or `websocket.close`."""
+        if message["type"] == "websocket.accept":
+            self._write(AcceptConnection())
+        elif self._frames.state is ConnectionState.OPEN:
+            self._write(TextMessage(message["text"]) if "text" in message else CloseConnection(message["code"]))
+
+    def received(self, data: bytes) -> None:
+        """Answer pings, and close the connection when the client does or breaks the protocol."""
+        self._frames.receive_data(data)
+        for event in self._frames.events():
+            if isinstance(event, CloseConnection):
+                if self._frames.state in {ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING}:
+                    self._write(event.response())
+                self._transport.close()
+                return
+            # A client that sends pings and reads nothing must not fill the buffer.
+            room = self._transport.get_write_buffer_size() < _MAX_UNREAD_BYTES
+            if isinstance(event, Ping) and room and self._frames.state is ConnectionState.OPEN:
+                self._write(event.response())
+
+    def _write(self, event: Event) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(self._frames.send(event))
