@@ -95,6 +95,4 @@ def _check_same_site(method: str, headers: Headers, hint: str) -> None:
     except ValueError:
         same = False
     if site not in {b"none", b"same-origin"} or not same:
-        raise PermissionDenied(
-            "a web page of another site may not call this node",
-hint=hint        )
+        raise PermissionDenied("a web page of another site may not call this node", hint=hint)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 import msgspec
 
@@ -23,7 +23,7 @@ from .config import GatewayConfig
 from .exchange import JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
 from .pages import Pages
-from .problems import PROBLEM_HEADERS, HttpError, Problem, internal_problem, problem_of
+from .problems import PROBLEM_HEADERS, Problem, internal_problem, problem_of
 from .request import (
     Disconnected,
     Receive,
@@ -41,7 +41,6 @@ from .topics import TopicStreams
 __all__ = ["Gateway", "create_asgi"]
 
 logger: logging.Logger = logging.getLogger("coterie.gateway")
-
 
 
 def create_asgi(

@@ -11,7 +11,7 @@ from ..services.spec import MethodSpec, ServiceSpec
 from ..telemetry import Family
 
 if TYPE_CHECKING:
-    from ..topics import Topic
+    from ..topics import Subscription, Topic
     from ..topics.reading import Tail
 
 __all__ = ["Backend", "DeclaredErrors"]
@@ -49,6 +49,9 @@ class Backend(Protocol):
     def topics(self) -> Mapping[str, Topic[Any]]:
         """The topics, by name."""
         ...
+
+    @property
+    def subscriptions(self) -> Mapping[str, Subscription[Any]]: ...
 
     def tail(self, topic: Topic[Any]) -> Tail[Any]:
         """Return what reads one of the topics."""

@@ -73,7 +73,13 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             value = getattr(self, name)
             if not 0 < value <= 86400:
                 raise InvalidConfiguration(f"{name} must be above 0 and at most 86400 seconds, not {value!r}")
-        for name in ("max_body_bytes", "max_head_bytes", "max_connections", "max_requests", "max_topic_streams"):
+        for name in (
+            "max_body_bytes",
+            "max_head_bytes",
+            "max_connections",
+            "max_requests",
+            "max_topic_streams",
+        ):
             value = getattr(self, name)
             if not 1 <= value <= 1 << 30:
                 raise InvalidConfiguration(f"{name} must be between 1 and 2**30, not {value!r}")

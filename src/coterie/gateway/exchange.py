@@ -6,10 +6,21 @@ import asyncio
 from http import HTTPStatus
 from typing import ClassVar
 
-from .problems import HttpError, Problem
-from .request import Headers, Message, Scope, Send
+from .problems import HttpError
+from .request import Headers, Scope, Send
 
-__all__ = ["DRAINS", "JSON", "NDJSON", "SSE", "TOPICS", "Exchange", "ResponseHeaders", "StreamFormat", "WebSocketExchange", "stream_format"]
+__all__ = [
+    "DRAINS",
+    "JSON",
+    "NDJSON",
+    "SSE",
+    "TOPICS",
+    "Exchange",
+    "ResponseHeaders",
+    "StreamFormat",
+    "WebSocketExchange",
+    "stream_format",
+]
 
 ResponseHeaders = list[tuple[bytes, bytes]]
 

@@ -76,10 +76,10 @@ class Pages:
             self._documents[root] = msgspec.json.encode(openapi(self._backend, self._config, root))
         return Page(200, b"application/json", self._documents[root])
 
-    def _asyncapi(self, _exchange: Exchange) -> Page:
+    def _asyncapi(self, exchange: Exchange) -> Page:
         from .asyncapi import asyncapi
 
-        return _json(asyncapi(self._backend))
+        return _json(asyncapi(self._backend, self._config, exchange.root))
 
     def _health(self, _exchange: Exchange) -> Page:
         return _json({"status": "alive", "app": self._backend.app_name, "node": self._backend.name})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -23,7 +22,7 @@ from ..errors import (
 )
 from ..topics import Event, Topic
 from ..topics.positions import parse_start
-from ..topics.reading import Gap, Position, Reader
+from ..topics.reading import Gap, Position
 from ..topics.subscription import Start
 from .access import Access
 from .backend import Backend
@@ -36,7 +35,7 @@ from .tickets import Ticket
 __all__ = ["PARAMETERS", "TopicStreams"]
 
 PARAMETERS = {
-    "start": "Where to begin: latest (the default), earliest, an offset, or a time in ISO 8601.",
+    "start": "Where to begin: latest (the default), earliest, an offset, an age such as 10m, or a time.",
     "last_event_id": "Resume behind the message with this id. The header Last-Event-ID takes precedence.",
     "key": "Only the events with this key.",
     "ticket": "From POST /topics/NAME/tickets, in place of the token.",
@@ -124,7 +123,7 @@ class TopicStreams:
             seconds = min(seconds, 2 * self._config.heartbeat_s)
         topic = self._topic(name)
         last = exchange.headers.get(b"last-event-id", b"").decode("latin-1") or query.get("last_event_id")
-        start = _positions(last, topic) if last else parse_start(query.get("start", "latest"))
+        start = _positions(last, topic) if last else parse_start(query.get("start", "latest"), self._time())
         return _Wanted(topic, start, key, seconds)
 
     def _topic(self, name: str) -> Topic[Any]:

@@ -36,7 +36,9 @@ class WebSocket:
         if message["type"] == "websocket.accept":
             self._write(AcceptConnection())
         elif self._frames.state is ConnectionState.OPEN:
-            self._write(TextMessage(message["text"]) if "text" in message else CloseConnection(message["code"]))
+            self._write(
+                TextMessage(message["text"]) if "text" in message else CloseConnection(message["code"])
+            )
 
     def received(self, data: bytes) -> None:
         """Answer pings, and close the connection when the client does or breaks the protocol."""

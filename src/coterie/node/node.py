@@ -12,7 +12,7 @@ from ..ports import Clock, Entropy
 from ..runtime import Block, NodeConfig, Observer, Ports, Runtime
 from ..services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
 from ..telemetry import Family, gauge
-from ..topics import Topic
+from ..topics import Subscription, Topic
 from ..topics.reading import Tail
 from ..version import __version__
 from .blocks import BLOCKS
@@ -185,6 +185,10 @@ class Node:
     @property
     def topics(self) -> Mapping[str, Topic[Any]]:
         return self.app.declared(Topic)
+
+    @property
+    def subscriptions(self) -> Mapping[str, Subscription[Any]]:
+        return self.app.declared(Subscription)
 
     def tail(self, topic: Topic[Any]) -> Tail[Any]:
         tail: Tail[Any] = self.runtime.bindings[Tail, topic]

@@ -20,6 +20,7 @@ from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import RELAY, Keys
 from .publishing import IDS_S, Publisher
+from .reading import Tail
 from .relay import Relay, sweep
 from .subscription import Subscription
 from .topic import Topic
@@ -68,6 +69,7 @@ class TopicBlock(Block):
         for topic in topics:
             publisher = Publisher(runtime, self._keys, topic)
             self._publishers[topic] = runtime.bindings[topic] = publisher
+            runtime.bindings[Tail, topic] = Tail(topic, publisher, runtime.ports.entropy.random)
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.open()
         views = runtime.app.declared(View).values()
@@ -139,7 +141,8 @@ class TopicBlock(Block):
         await self._background.stop()
         if self._groups is not None:
             await self._groups.close()
-        for publisher in self._publishers.values():
+        for topic, publisher in self._publishers.items():
+            await self.runtime.bindings[Tail, topic].close()
             await publisher.close()
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.close()

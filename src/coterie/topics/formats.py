@@ -48,6 +48,8 @@ async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
 class Format(ABC):
     """Turns the events of a topic into bytes and headers, and back. Subclass it for a format of your own."""
 
+    content_type: str = "application/octet-stream"
+    """The media type of values, as `/asyncapi.json` shows it."""
     id_header: str = ""
     """The header in which every event must carry a unique id, if the format requires one."""
 
@@ -82,6 +84,8 @@ class Format(ABC):
 class MessagePack(Format):
     """The format of an app's own topics."""
 
+    content_type = "application/msgpack"
+
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as MessagePack."""
         return codec.encode(event), {}
@@ -94,9 +98,11 @@ class MessagePack(Format):
 class Json(Format):
     """JSON. Fields that the topic's type does not have are ignored."""
 
+    content_type = "application/json"
+
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
-        return codec.encode_json(event), {_CONTENT_TYPE: "application/json"}
+        return codec.encode_json(event), {_CONTENT_TYPE: self.content_type}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Return the event."""

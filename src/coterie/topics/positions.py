@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
+import re
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
-from ..errors import InvalidConfiguration
+from ..errors import InvalidArgument, InvalidConfiguration
 from ..ports import Log
 
 if TYPE_CHECKING:
     from .topic import Topic
 
-__all__ = ["Start", "checked_start", "find_time", "start_of"]
+__all__ = ["Start", "checked_start", "find_time", "parse_start", "start_of"]
 
 Start: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[int, int]
 """Where reading begins: at the oldest event, after the latest, at a time, at the same offset in every
@@ -59,3 +60,20 @@ async def find_time(log: Log, topic: str, partition: int, time: float) -> int:
         else:
             high = middle
     return low
+
+
+def parse_start(text: str, now: float) -> Start:
+    """Return the start that a person has written. A time without a zone is in UTC; ages count from `now`."""
+    if text in {"earliest", "latest"}:
+        return "earliest" if text == "earliest" else "latest"
+    if found := re.fullmatch(r"([0-9]{1,15})([smhd]?)", text):
+        if not found[2]:
+            return int(text)
+        age_s = int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86400}[found[2]]
+        return datetime.fromtimestamp(max(0, now - age_s), UTC)
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        hint = "write earliest, latest, an offset, an age such as 10m, or a time such as 2026-12-01T12:00Z"
+        raise InvalidArgument(f"{text[:60]!r} is not a place to start", hint=hint) from None
+    return time if time.tzinfo else time.replace(tzinfo=UTC)

@@ -116,6 +116,15 @@ class Tail(Generic[E]):
                 self.caches = []
                 await self.close()
 
+    async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
+        """Yield the events from `start` on, and log the gaps."""
+        async with self.reader(start) as reader:
+            while True:
+                if isinstance(found := await reader.next(), Gap):
+                    _log.warning("a reader of %r misses events of partition %d: %s", self.topic, *found)
+                else:
+                    yield found
+
     async def close(self) -> None:
         """Stop following the partitions."""
         await self._background.stop()
@@ -133,7 +142,7 @@ class Tail(Generic[E]):
             await self._publisher.log.wait(self._publisher.name, partition, cache.end)
             segment, first = await self._read(partition, cache.end)
             if first:
-                cache.first, cache.records = first, []
+                cache.first, cache.end, cache.records = first, first, []
             cache.add(segment, self._page_size)
             for reader in self._readers:
                 reader.changed.set()

@@ -186,6 +186,7 @@ class SampleBackend:
         self.shop = Shop()
         self.services: Mapping[str, ServiceSpec] = {"Shop": describe(Shop)}
         self.topics: Mapping[str, Topic[Any]] = {"sales": App("shop").topic("sales", Order)}
+        self.subscriptions: Mapping[str, Any] = {}
         self.errors = ERRORS
         self.entropy = SystemEntropy()
         self.reasons: list[str] = []

@@ -63,7 +63,7 @@ async def test_lifespan_and_websocket_are_answered(backend: SampleBackend) -> No
     app = create_asgi(backend)
     for kind, sent in (
         ({"type": "lifespan"}, ["lifespan.startup.complete", "lifespan.shutdown.complete"]),
-        ({"type": "websocket", "path": "/"}, ["websocket.close"]),
+        ({"type": "websocket", "path": "/", "headers": [], "query_string": b""}, ["websocket.close"]),
     ):
         incoming: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
         answers: list[str] = []

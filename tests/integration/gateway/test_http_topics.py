@@ -57,7 +57,9 @@ class Site:
         url = f"{self.address}/topics/{topic}?{urlencode(query)}"
         if self.protocol == "ws":
             try:
-                self.socket = await connect(f"ws://{url}", additional_headers=headers, proxy=None)
+                self.socket = await connect(
+                    f"ws://{url}", additional_headers=headers, proxy=None, compression=None
+                )
             except InvalidStatus as error:
                 raise Refused(error.response.status_code) from None
             self.stack.callback(self.socket.transport.abort)
@@ -245,7 +247,9 @@ async def test_clients_are_limited_and_share_their_reads(protocol: str, monkeypa
         assert (await site.http.get(f"http://{site.address}/healthz")).status_code == 200
         log, reads = posts.binding().log, []
         read = log.read
-        monkeypatch.setattr(log, "read", lambda *where, limit: reads.append(where) or read(*where, limit=limit))
+        monkeypatch.setattr(
+            log, "read", lambda *where, limit: reads.append(where) or read(*where, limit=limit)
+        )
         await posts.publish("a")
         assert [await values(each, 1) for each in clients] == [["a"]] * 5
         assert len(reads) == 1
@@ -257,9 +261,8 @@ async def test_a_client_that_reads_nothing_is_dropped(protocol: str, mounted: bo
     async with served(protocol, mounted, stall_timeout_s=0.1) as site:
         messages = await site.follow()
         await anext(messages)
-        noise = "".join(f"{hash(str(number)):x}" for number in range(4000))  # uvicorn compresses.
         for _ in range(500):
-            await posts.publish(noise)
+            await posts.publish("x" * 64_000)
         await until(lambda: not site.gateway.topics.open)
 
 
@@ -291,4 +294,6 @@ async def test_a_websocket_answers_pings_ignores_messages_and_refuses_garbage() 
         assert site.socket.close_code == 1002
         await until(lambda: not site.gateway.topics.open)
         keyless = {"Upgrade": "websocket", "Connection": "upgrade"}
-        assert (await site.http.get(f"http://{site.address}/topics/posts", headers=keyless)).status_code == 400
+        assert (
+            await site.http.get(f"http://{site.address}/topics/posts", headers=keyless)
+        ).status_code == 400
