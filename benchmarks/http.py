@@ -55,7 +55,7 @@ class Backend:
     """Calls the service where it stands."""
 
     def __init__(self) -> None:
-        from coterie.engines.system import SystemEntropy
+        from coterie.engines.system import SystemClock, SystemEntropy
         from coterie.services.registry import ErrorRegistry
 
         self.name = "bench"
@@ -64,7 +64,12 @@ class Backend:
         self.services: Mapping[str, ServiceSpec] = {"Shop": describe(Shop)}
         self.errors = ErrorRegistry()
         self.topics: dict[str, Any] = {}
+        self.subscriptions: dict[str, Any] = {}
+        self.clock = SystemClock()
         self.entropy = SystemEntropy()
+
+    def tail(self, topic: Any) -> Any:
+        raise NotImplementedError
 
     async def invoke(
         self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None

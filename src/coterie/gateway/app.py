@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
@@ -68,7 +67,7 @@ class Gateway:
             for method in service.methods.values()
         }
         self._pages = Pages(backend, config, self.collect)
-        self.topics: TopicStreams = TopicStreams(backend, config, self._access, (clock or time).time)
+        self.topics: TopicStreams = TopicStreams(backend, config, self._access)
         self._running: set[RequestGuard] = set()
         self._requests = Counter(
             "coterie_http_requests_total",

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..context import Metadata
-from ..ports import Entropy
+from ..ports import Clock, Entropy
 from ..services.spec import MethodSpec, ServiceSpec
 from ..telemetry import Family
 
@@ -59,6 +59,9 @@ class Backend(Protocol):
 
     @property
     def errors(self) -> DeclaredErrors: ...
+
+    @property
+    def clock(self) -> Clock: ...
 
     @property
     def entropy(self) -> Entropy:

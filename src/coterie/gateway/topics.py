@@ -65,11 +65,9 @@ class _Wanted(NamedTuple):
 
 
 class TopicStreams:
-    """Serves the topics that the configuration names. `time` returns seconds since 1970."""
+    """Serves the topics that the configuration names."""
 
-    def __init__(
-        self, backend: Backend, config: GatewayConfig, access: Access, time: Callable[[], float]
-    ) -> None:
+    def __init__(self, backend: Backend, config: GatewayConfig, access: Access) -> None:
         for name in config.topics:
             if name not in backend.topics:
                 hint = f"the app declares: {', '.join(backend.topics) or 'none'}"
@@ -83,7 +81,6 @@ class TopicStreams:
         self._backend = backend
         self._config = config
         self._access = access
-        self._time = time
         self._ended = False
 
     def end(self) -> None:
@@ -125,6 +122,9 @@ class TopicStreams:
         last = exchange.headers.get(b"last-event-id", b"").decode("latin-1") or query.get("last_event_id")
         start = _positions(last, topic) if last else parse_start(query.get("start", "latest"), self._time())
         return _Wanted(topic, start, key, seconds)
+
+    def _time(self) -> float:
+        return self._backend.clock.time()
 
     def _topic(self, name: str) -> Topic[Any]:
         if name not in self._config.topics:
