@@ -1,106 +1,134 @@
-"""`coterie topics`: what topics hold, who reads them, and dead letters."""
+"""`coterie topics`: the lag of groups, and commands that read, publish and replay events."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Awaitable, Callable
-from datetime import datetime
+import asyncio
+from collections.abc import Iterator
+from contextlib import aclosing
 from typing import Any
 
 import click
 import msgspec
 
-from ..app import App
-from ..errors import InvalidArgument, most_similar
-from ..node import Connection, NodeConfig
-from ..ports.log import Stored
-from ..topics import Topic
-from ..topics.facts import TopicFacts, facts_of, replay, stored_events
-from .options import (
-    Command,
-    ListGroup,
-    as_json,
-    connected,
-    engine_options,
-    epilog,
-    load,
-    note_if_empty,
-    read_json,
-    run_async,
-    target,
-)
-from .output import echo, json_line, moment, print_json, print_table
+from ..errors import InvalidArgument
+from ..runtime import Runtime
+from ..topics import Event, Topic
+from ..topics.dead_letters import DeadLetters
+from ..topics.facts import GroupFacts, PartitionFacts, TopicFacts, facts_of, with_rates
+from ..topics.positions import parse_start
+from ..topics.reading import Gap, Tail
+from ..topics.rewinding import Rewind, plan_rewind, rewind
+from . import dead_letters
+from .options import Command, ListGroup, as_json, engine_options, epilog, load, note_if_empty, read_json, target
+from .output import echo, json_line, moment, print_json, print_table, span, visible
+from .topic_options import confirm, counted, find, plain_value, topic_name, with_runtime
 
 __all__ = ["command"]
 
-_name = click.argument("name")
+Cell = tuple[str, str] | str
+
+_FROM = "earliest, latest, an offset, an age such as 10m, or a time (in UTC unless it has a zone)."
+_NOBODY = ("none", "yellow")
+_MAX_COUNTED = 10_000
+"""Dead letters have to be read to be counted."""
 
 
 @click.group("topics", cls=ListGroup, invoke_without_command=False)
 def command() -> None:
-    """Show topics and who reads them; publish, read, and replay dead letters.
+    """Show the lag of consumer groups; follow, publish and replay events; resolve dead letters.
 
-    `coterie topics TARGET` lists them.
+    `coterie topics TARGET` lists the topics and their groups.
     """
 
 
-def _find(app: App, name: str) -> Topic[Any]:
-    if name not in app.topics:
-        near = most_similar(name, app.topics)
-        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(app.topics)) or 'none'}"
-        raise InvalidArgument(f"the app {app.name!r} has no topic {name!r}", hint=hint)
-    return app.topics[name]
-
-
-def _run(app: App, config: NodeConfig, body: Callable[[Connection], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with connected(app, config) as connection:
-            await body(connection)
-
-    run_async(main())
+command.add_command(dead_letters.command)
 
 
 @command.command(
-    "list", cls=Command, epilog=epilog("coterie topics shop:app", "coterie topics shop:app --json")
+    "list",
+    cls=Command,
+    epilog=epilog(
+        "coterie topics shop:app",
+        "coterie topics shop:app orders                 # each partition, too",
+        "coterie topics shop:app --interval 0 --json    # at once, without rates",
+    ),
 )
 @target
+@click.argument("name", metavar="[TOPIC]", default="")
+@click.option(
+    "--interval",
+    type=click.IntRange(0, 3600),
+    default=2,
+    show_default=True,
+    help="Measure rates for this many seconds.",
+)
 @engine_options
 @as_json
-def list_(target: str, json_: bool, **options: Any) -> None:
-    """List topics, and how far each group has come."""
+def list_(target: str, name: str, interval: int, json_: bool, **options: Any) -> None:
+    """Show each group's lag, its rate, and the age of its oldest unhandled event."""
     app, config, _ = load(target, options)
+    topics = [find("topic", name, app.topics)] if name else list(app.topics.values())
 
-    async def body(connection: Connection) -> None:
-        store = connection.runtime.ports.store
-        facts = [await facts_of(store, app.name, topic) for topic in app.topics.values()]
-        if json_:
-            print_json({"topics": msgspec.to_builtins(facts)})
-            return
-        if not any(each.events for each in facts):
-            await note_if_empty(store, app, config)
-        rows = [row for each in facts for row in _rows(each)]
-        print_table(("topic", "events", "group", "to do", "held up", "nodes", "dead letters"), rows)
+    async def measure(runtime: Runtime) -> list[tuple[TopicFacts, int]]:
+        found = await asyncio.gather(*(_measure(runtime, topic, interval) for topic in topics))
+        if not json_ and not any(facts.events for facts, _ in found):
+            await note_if_empty(runtime.ports.store, app, config)
+        return found
 
-    if app.topics:
-        _run(app, config, body)
-    elif json_:
-        print_json({"topics": []})
-    else:
+    found = with_runtime(app, config, measure) if topics else []
+    if json_:
+        print_json({"topics": [msgspec.to_builtins(facts) | {"dead_letters": dead} for facts, dead in found]})
+    elif not found:
         echo(f"The app {app.name!r} declares no topics.")
+    else:
+        columns = ("topic", "events", "published/s", "dead", "group", "lag", "oldest", "handled/s", "nodes")
+        print_table(columns, [row for each in found for row in _rows(*each)])
+        if name and (groups := found[0][0].groups):
+            echo("")
+            rows = [_partition_row(group, each) for group in groups for each in group.partitions]
+            print_table(("group", "partition", "offset", "end", "lag", "oldest", "node"), rows)
 
 
-def _rows(facts: TopicFacts) -> list[tuple[Any, ...]]:
-    dead: Any = (str(facts.dead), "red") if facts.dead else ""
-    rows: list[tuple[Any, ...]] = []
+async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> tuple[TopicFacts, int]:
+    """Return the facts of a topic, and how many open dead letters it has."""
+    dead, clock = 0, runtime.ports.clock
+    async with aclosing(DeadLetters(runtime, topic).open()) as letters:
+        while dead < _MAX_COUNTED and await anext(letters, None):
+            dead += 1
+    facts, began = await facts_of(runtime, topic), clock.monotonic()
+    if interval_s:
+        await asyncio.sleep(interval_s)
+        facts = with_rates(facts, await facts_of(runtime, topic), clock.monotonic() - began)
+    return facts, dead
+
+
+def _rows(facts: TopicFacts, dead: int) -> Iterator[tuple[Cell, ...]]:
+    letters = (f"{dead:,}{'+' if dead == _MAX_COUNTED else ''}", "red") if dead else "0"
+    topic: tuple[Cell, ...] = (facts.topic, f"{facts.events:,}", _rate(facts.published_per_s), letters)
+    if not facts.groups:
+        yield *topic, "-", "", "", "", ""
     for group in facts.groups:
-        nodes: Any = str(len(group.nodes)) if group.nodes else ("none: nobody handles them", "yellow")
-        rows.append((group.group, str(group.lag), str(group.open or ""), nodes))
-    first, *others = rows or [("", "", "", "")]
-    return [(facts.topic, str(facts.events), *first, dead), *(("", "", *row, "") for row in others)]
+        nodes = len({each.node for each in group.partitions} - {None})
+        behind = _behind(group, sum(each.expired for each in group.partitions))
+        yield *topic, group.group, *behind, _rate(group.handled_per_s), str(nodes) if nodes else _NOBODY
+        topic = ("",) * len(topic)
+
+
+def _partition_row(group: GroupFacts, facts: PartitionFacts) -> tuple[Cell, ...]:
+    numbers = map(str, (facts.partition, facts.offset, facts.end))
+    return group.group, *numbers, *_behind(facts, facts.expired), facts.node or _NOBODY
+
+
+def _behind(facts: GroupFacts | PartitionFacts, expired: int) -> tuple[Cell, Cell]:
+    lag = (f"{facts.lag:,} ({expired:,} expired)", "red") if expired else f"{facts.lag:,}"
+    return lag, "-" if facts.oldest_s is None else span(facts.oldest_s)
+
+
+def _rate(per_s: float | None) -> str:
+    return "-" if per_s is None else f"{per_s:,g}"
 
 
 @command.command(
-    "publish",
     cls=Command,
     epilog=epilog(
         """coterie topics publish shop:app alerts '"the shop is open"'""",
@@ -108,129 +136,138 @@ def _rows(facts: TopicFacts) -> list[tuple[Any, ...]]:
     ),
 )
 @target
-@_name
+@topic_name
 @click.argument("event")
-@click.option("--id", "id_", default="", help="Publish it only if there was none with this id within a day.")
+@click.option("--id", "id_", default="", help="Do nothing if an event had this id within the last day.")
+@click.option("--key", help="Use this key instead of the one that the topic computes.")
+@click.option("--after-s", type=float, default=0.0, help="Deliver the event this many seconds later.")
 @engine_options
 @as_json
-def publish(target: str, name: str, event: str, id_: str, json_: bool, **options: Any) -> None:
-    """Publish EVENT to the topic NAME. It is JSON; `-` reads it from standard input."""
+def publish(
+    target: str, name: str, event: str, id_: str, key: str | None, after_s: float, json_: bool, **options: Any
+) -> None:
+    """Publish EVENT to TOPIC. It is JSON; `-` reads it from standard input."""
     app, config, _ = load(target, options)
-    topic = _find(app, name)
+    topic = find("topic", name, app.topics)
     value = topic.codec.decode_json(read_json(event, "EVENT", """text needs quotes: '"yes"'"""))
-
-    async def body(_: Connection) -> None:
-        await topic.publish(value, id=id_)
-        if json_:
-            print_json({"published": name})
-
-    _run(app, config, body)
+    with_runtime(app, config, lambda _: topic.publish(value, id=id_, key=key, after_s=after_s))
+    if json_:
+        print_json({"published": name})
 
 
 @command.command(
-    "read",
     cls=Command,
     epilog=epilog(
-        "coterie topics read shop:app orders                          # from now on",
-        "coterie topics read shop:app orders --start earliest --limit 10 --json",
-        "coterie topics read shop:app orders --start 2026-12-01T00:00:00+00:00",
+        "coterie topics tail shop:app orders                          # from now on, until Ctrl-C",
+        "coterie topics tail shop:app orders --from 10m --key tea",
+        "coterie topics tail shop:app orders --from earliest --no-follow --json > orders.jsonl",
     ),
 )
 @target
-@_name
-@click.option("--start", default="latest", show_default=True, help="earliest, latest, or a time.")
-@click.option("--limit", type=click.IntRange(1), help="Stop after so many events; else at Ctrl-C.")
+@topic_name
+@click.option("--from", "start", default="latest", show_default=True, help=_FROM)
+@click.option("--key", help="Only the events with this key.")
+@click.option("--limit", type=click.IntRange(1), help="Stop after this many events.")
+@click.option("--no-follow", is_flag=True, help="Stop at the end of the topic.")
 @engine_options
 @as_json
-def read(target: str, name: str, start: str, limit: int | None, json_: bool, **options: Any) -> None:
-    """Follow the topic NAME: print its events, each on a line."""
+def tail(
+    target: str,
+    name: str,
+    start: str,
+    key: str | None,
+    limit: int | None,
+    no_follow: bool,
+    json_: bool,
+    **options: Any,
+) -> None:
+    """Print the events of TOPIC: time, partition:offset, key and value. No group is affected."""
     app, config, _ = load(target, options)
-    topic = _find(app, name)
-    try:
-        begin: Any = start if start in {"earliest", "latest"} else datetime.fromisoformat(start).astimezone()
-    except ValueError:
-        raise InvalidArgument(
-            f"{start!r} is neither earliest, latest nor a time such as 2026-12-01"
-        ) from None
+    topic = find("topic", name, app.topics)
 
-    async def body(_: Connection) -> None:
+    async def follow(runtime: Runtime) -> None:
+        source: Tail[Any] = runtime.bindings[Tail, topic]
         count = 0
-        async for event in topic.read(start=begin):
-            value = topic.codec.encode_json(event.value).decode()
-            if json_:
-                facts = {"key": event.key, "id": event.id, "time": event.time.isoformat()}
-                echo(json_line({"value": json.loads(value)} | facts))
-            else:
-                echo(f"{moment(event.time.timestamp())}  {event.key}  {value}")
-            count += 1
-            if count == limit:
-                return
+        async with source.reader(parse_start(start, runtime.ports.clock.time()), key) as reader:
+            while count != limit and (found := await reader.next(wait=not no_follow)) is not None:
+                if isinstance(found, Gap):
+                    echo(visible(f"partition {found.partition}: {found.reason}"), err=True)
+                else:
+                    _print_event(topic, found, json_=json_)
+                    count += 1
 
-    _run(app, config, body)
+    with_runtime(app, config, follow)
 
 
-@command.command("dead", cls=Command, epilog=epilog("coterie topics dead shop:app orders"))
-@target
-@_name
-@engine_options
-@as_json
-def dead(target: str, name: str, json_: bool, **options: Any) -> None:
-    """Show the dead letters of the topic NAME: events that a group could not handle, and why."""
-    app, config, _ = load(target, options)
-    topic = _find(app, name)
-
-    async def body(_: Connection) -> None:
-        letters = [stored async for _, stored in stored_events(topic.dead_letters)]
-        if json_:
-            print_json({"dead": [_letter(topic, each) for each in letters]})
-            return
-        rows = []
-        for each in letters:
-            facts = _letter(topic, each)
-            rows.append(
-                (facts["time"], facts["group"], facts["attempts"], facts["error"], str(facts["event"]))
-            )
-        if rows:
-            print_table(("time", "group", "attempts", "error", "event"), rows)
-            echo(f"\nWhen the cause is mended: coterie topics replay {target} {name}")
-        else:
-            echo(f"The topic {name!r} has no dead letters.")
-
-    _run(app, config, body)
-
-
-def _letter(topic: Topic[Any], stored: Stored) -> dict[str, Any]:
-    record, headers = stored.record, dict(stored.record.headers)
-    try:
-        event = json.loads(topic.codec.encode_json(topic.decode(record)))
-    except InvalidArgument:
-        event = record.value.hex()
-    shown = {name: headers.get(name, "") for name in ("group", "attempts", "error", "trace")}
-    return {"time": moment(stored.time), "key": record.key, "event": event} | shown
+def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
+    value = plain_value(topic, event.value)
+    if json_:
+        facts = {field: getattr(event, field) for field in ("key", "id", "partition", "offset")}
+        print_json({"value": value, **facts, "time": event.time.isoformat(), "headers": dict(event.headers)})
+    else:
+        where = f"{moment(event.time.timestamp())}  {event.partition}:{event.offset}"
+        echo(visible(f"{where}  {event.key or '-'}  {json_line(value)}"))
 
 
 @command.command(
-    "replay",
     cls=Command,
     epilog=epilog(
-        "coterie topics replay shop:app orders", "coterie topics replay shop:app orders --group mail"
+        "coterie topics replay shop:app orders --group audit --from 2h --dry-run",
+        "coterie topics replay shop:app orders --group audit --from 2026-12-01T12:00",
+        "coterie topics replay shop:app orders --group audit --partition 3 --from 1700 --yes",
     ),
 )
 @target
-@_name
-@click.option("--group", default="", help="Only letters of this group.")
+@topic_name
+@click.option("--group", required=True, help="The group that is to handle the events.")
+@click.option("--from", "start", required=True, help=_FROM)
+@click.option("--partition", "partitions", type=int, multiple=True, help="Only this partition; may be repeated.")
+@click.option("--dry-run", is_flag=True, help="Show the offsets, and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @engine_options
 @as_json
-def replay_(target: str, name: str, group: str, json_: bool, **options: Any) -> None:
-    """Give the dead letters of the topic NAME to their groups again, each at most once a day."""
+def replay(
+    target: str,
+    name: str,
+    group: str,
+    start: str,
+    partitions: tuple[int, ...],
+    dry_run: bool,
+    yes: bool,
+    json_: bool,
+    **options: Any,
+) -> None:
+    """Have a group handle the events of TOPIC from a time or an offset on.
+
+    A group that has handled them repeats their effects. Its nodes may keep running. A group that has never
+    run will begin there.
+    """
     app, config, _ = load(target, options)
-    topic = _find(app, name)
+    topic = find("topic", name, app.topics)
+    groups = {each.group: each for each in app.subscriptions.values() if each.topic is topic}
+    subscription = find("group", group, groups)
+    if any(subscription in view.subscriptions for view in app.views.values()):
+        raise InvalidArgument("a view would count the events twice", hint="raise its version to rebuild it")
 
-    async def body(_: Connection) -> None:
-        count = await replay(topic, group)
-        if json_:
-            print_json({"replayed": count})
-        else:
-            echo(f"{count} events go to their groups again.")
+    async def plan(runtime: Runtime) -> list[Rewind]:
+        begin = parse_start(start, runtime.ports.clock.time())
+        await topic.binding().create()
+        chosen = sorted(set(partitions)) or range(topic.partitions)
+        return [await plan_rewind(subscription, partition, begin) for partition in chosen]
 
-    _run(app, config, body)
+    async def apply(runtime: Runtime) -> None:
+        for each in planned:
+            await rewind(runtime, subscription, each)
+
+    planned = with_runtime(app, config, plan)
+    events = counted(sum(each.events for each in planned), "event")
+    if not dry_run:
+        if not yes:  # Nothing is connected while a person thinks.
+            confirm(f"the group {group!r} will handle {events}, even those it already has", json_=json_)
+        with_runtime(app, config, apply)
+    if json_:
+        print_json({"group": group, "dry_run": dry_run, "partitions": msgspec.to_builtins(planned)})
+    else:
+        rows = [(str(each.partition), str(each.offset), f"{each.events:,}") for each in planned]
+        print_table(("partition", "from offset", "events"), rows)
+        echo(f"The group {group!r} {'would' if dry_run else 'will'} handle {events}.")

@@ -1,112 +1,164 @@
-"""What there is to see of topics, and dead letters that are given to their groups again."""
+"""How far behind the groups of a topic are, for `coterie topics` and for metrics."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NoReturn
 
 import msgspec
 
-from ..ports.log import Record, Stored
-from ..ports.store import Store
-from ..runtime import read_all
-from .events import ONLY, header
-from .keys import RELAY, Keys
-from .progress import read_cursor
+from ..background import Background
+from ..errors import CoterieError
+from ..membership import MembershipBlock
+from ..ports.log import Bounds
+from ..runtime import Runtime, read_all
+from ..telemetry import Family, Sample
+from .groups import Groups
+from .keys import Keys
+from .positions import start_of
+from .progress import Cursor, read_cursor
+from .publishing import Publisher
+from .subscription import Subscription
 from .topic import Topic
 
-__all__ = ["GroupFacts", "TopicFacts", "facts_of", "replay", "stored_events"]
+__all__ = ["GroupFacts", "LagMetrics", "PartitionFacts", "TopicFacts", "facts_of", "with_rates"]
 
-_READ = 500
-_OF_A_DEATH = frozenset({"group", "partition", "offset", "attempts", "error", "trace"})
-"""The headers that only dead letters have."""
+_SAMPLE_S = 10.0
+_LABELS = ("group", "topic", "partition")
 
 
-class GroupFacts(msgspec.Struct, frozen=True):
-    """How far a group has come."""
+class PartitionFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a group in one partition, as its consumer has last saved it."""
+
+    partition: int
+    offset: int
+    """The group has handled all events below this offset."""
+    end: int
+    lag: int
+    """How many events it has yet to handle. Gaps between offsets count, too."""
+    oldest_s: float | None
+    """The age of the oldest of them."""
+    expired: int
+    """How many of them retention has already deleted."""
+    node: str | None
+
+
+class GroupFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a group in all partitions of a topic."""
 
     group: str
     lag: int
-    """How many events it has yet to handle."""
-    open: int
-    """How many of them others have overtaken: they are under way, or fail."""
-    nodes: Mapping[str, int]
-    """How many partitions each member works on, by its id."""
+    oldest_s: float | None
+    handled_per_s: float | None = None
+    partitions: list[PartitionFacts]
 
 
-class TopicFacts(msgspec.Struct, frozen=True):
-    """What a topic holds."""
+class TopicFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a topic holds, and who consumes it."""
 
     topic: str
-    partitions: int
     events: int
-    """How many it keeps, about: offsets may have gaps."""
-    dead: int
-    groups: tuple[GroupFacts, ...]
+    published_per_s: float | None = None
+    partitions: list[Bounds]
+    groups: list[GroupFacts]
 
 
-async def facts_of(store: Store, app: str, topic: Topic[Any]) -> TopicFacts:
-    """Return what a topic holds, and who reads it; also groups that no node declares any more."""
-    keys, publisher, letters = Keys(app), topic.binding(), topic.dead_letters.binding()
+async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
+    """Return the facts of a topic, with the groups that the app declares and those that it once did."""
+    publisher: Publisher = runtime.bindings[topic]
     await publisher.create()
-    await letters.create()
-    bounds = await asyncio.gather(
-        *(publisher.log.bounds(publisher.name, partition) for partition in range(topic.partitions))
-    )
-    dead = await letters.log.bounds(letters.name, 0)
-    cursors: dict[str, dict[int, Any]] = {}
-    for entry in await read_all(store, f"{keys.all}cursor/"):
-        group, of, partition = entry.key.rsplit("/", 3)[1:]
+    names = {each.group for each in runtime.app.declared(Subscription).values() if each.topic is topic}
+    for entry in await read_all(runtime.ports.store, Keys(runtime.app.name).cursors):
+        _, group, of, _ = entry.key.rsplit("/", 3)
         if of == topic.name:
-            cursors.setdefault(group, {})[int(partition)] = read_cursor(entry.value)
-    owners: dict[str, dict[str, int]] = {}
-    for entry in await read_all(store, keys.owners):
-        group, of, _ = entry.key.rsplit("/", 3)[1:]
-        if of == topic.name and group != RELAY:
-            cursors.setdefault(group, {})
-            nodes = owners.setdefault(group, {})
-            nodes[entry.value.decode()] = nodes.get(entry.value.decode(), 0) + 1
-    groups = []
-    for group, known in sorted(cursors.items()):
-        behind = sum(
-            max(0, each.next - (known[partition].position if partition in known else each.first))
-            for partition, each in enumerate(bounds)
-        )
-        waiting = sum(len(cursor.open) for cursor in known.values())
-        groups.append(GroupFacts(group, behind + waiting, waiting, owners.get(group, {})))
+            names.add(group)
+    partitions, groups = range(topic.partitions), []
+    bounds = await asyncio.gather(*(publisher.log.bounds(publisher.name, each) for each in partitions))
+    for group in sorted(names):
+        found = await asyncio.gather(*(_partition(runtime, topic, group, each) for each in partitions))
+        oldest_s = max((each.oldest_s for each in found if each.oldest_s is not None), default=None)
+        lag = sum(each.lag for each in found)
+        groups.append(GroupFacts(group=group, lag=lag, oldest_s=oldest_s, partitions=found))
     events = sum(each.next - each.first for each in bounds)
-    return TopicFacts(topic.name, topic.partitions, events, dead.next - dead.first, tuple(groups))
+    return TopicFacts(topic=topic.name, events=events, partitions=bounds, groups=groups)
 
 
-async def stored_events(topic: Topic[Any]) -> AsyncIterator[tuple[int, Stored]]:
-    """Yield the partition and the stored form of all events that a topic has now."""
-    publisher = topic.binding()
-    await publisher.create()
-    for partition in range(topic.partitions):
-        bounds = await publisher.log.bounds(publisher.name, partition)
-        offset = bounds.first
-        while offset < bounds.next:
-            segment = await publisher.log.read(publisher.name, partition, offset, limit=_READ)
-            for stored in segment.records:
-                yield partition, stored
-            if not segment.records:
-                break
-            offset = segment.next_offset
+async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition: int) -> PartitionFacts:
+    publisher: Publisher = runtime.bindings[topic]
+    store, keys, unit = runtime.ports.store, Keys(runtime.app.name), f"{group}/{topic.name}"
+    log, where = publisher.log, (publisher.name, partition)
+    if (entry := await store.get(keys.cursor(unit, partition))) is not None:
+        cursor = read_cursor(entry.value)
+    else:
+        declared = runtime.app.declared(Subscription).get(unit)
+        cursor = Cursor(await start_of(log, *where, "earliest" if declared is None else declared.start))
+    bounds = await log.bounds(*where)
+    lag = cursor.lag(bounds.next)
+    oldest = (await log.read(*where, cursor.committed, limit=1)).records if lag else ()
+    owner = await store.get(keys.owner(unit, partition))
+    names = {each.id.encode(): each.name for each in runtime.block(MembershipBlock).members}
+    return PartitionFacts(
+        partition=partition,
+        offset=cursor.committed,
+        end=bounds.next,
+        lag=lag,
+        oldest_s=round(max(0.0, runtime.ports.clock.time() - oldest[0].time), 3) if oldest else None,
+        expired=max(0, bounds.first - cursor.position),
+        node=None if owner is None else names.get(owner.value, owner.value.decode()),
+    )
 
 
-async def replay(topic: Topic[Any], group: str = "") -> int:
-    """Give the dead letters of a topic to their groups again, or to one group; return how many.
+def with_rates(before: TopicFacts, after: TopicFacts, seconds: float) -> TopicFacts:
+    """Return `after` with the rates since `before`, which is `seconds` older."""
 
-    A letter that was replayed within the last day is left out.
-    """
-    publisher, count = topic.binding(), 0
-    async for partition, letter in stored_events(topic.dead_letters):
-        record = letter.record
-        to = header(record, "group")
-        if to and group in {"", to}:
-            kept = tuple(each for each in record.headers if each[0] not in {*_OF_A_DEATH, "id", "number"})
-            event = Record(record.value, record.key, (*kept, (ONLY, to)))
-            id_ = f"replay {partition}/{letter.offset}"
-            count += await publisher.publish_once(event, id_=id_)
-    return count
+    def rate(earlier: int, later: int) -> float:
+        return round(max(0, later - earlier) / seconds, 1)
+
+    def handled(group: GroupFacts) -> int:
+        return sum(each.end - each.lag for each in group.partitions)
+
+    earlier = {each.group: handled(each) for each in (*after.groups, *before.groups)}
+    groups = [
+        msgspec.structs.replace(each, handled_per_s=rate(earlier[each.group], handled(each)))
+        for each in after.groups
+    ]
+    published = rate(*(sum(each.next for each in facts.partitions) for facts in (before, after)))
+    return msgspec.structs.replace(after, published_per_s=published, groups=groups)
+
+
+class LagMetrics:
+    """The lag of the partitions that a node owns. Sampling costs reads, so the first scrape starts it."""
+
+    def __init__(self, groups: Groups, background: Background) -> None:
+        self._groups = groups
+        self._background = background
+        self._sampling: asyncio.Task[None] | None = None
+        self._sampled: dict[str, tuple[tuple[str, ...], PartitionFacts]] = {}
+        """Labels and facts, by the key of the owner's entry."""
+
+    def collect(self) -> Iterable[Family]:
+        """Return the latest samples."""
+        if self._sampling is None and not self._groups.leaving:
+            self._sampling = self._background.run("sampling the lag of groups", self._keep_sampling)
+        owned = [sample for key, sample in self._sampled.items() if key in self._groups.owned]
+        for name, field, text in (
+            ("coterie_group_lag_events", "lag", "Events that a group has yet to handle."),
+            ("coterie_group_lag_seconds", "oldest_s", "The age of the oldest event that it has yet to handle."),
+        ):
+            samples = tuple(Sample(labels, getattr(facts, field) or 0) for labels, facts in owned)
+            yield Family(name=name, kind="gauge", help=text, labels=_LABELS, samples=samples)
+
+    async def _keep_sampling(self) -> NoReturn:
+        runtime = self._groups.runtime
+        subscriptions = runtime.app.declared(Subscription)
+        while True:
+            sampled: dict[str, tuple[tuple[str, ...], PartitionFacts]] = {}
+            for key, owner in tuple(self._groups.owned.items()):
+                if (each := subscriptions.get(owner.unit)) is not None:
+                    with suppress(CoterieError):  # No sample is better than a stale one.
+                        facts = await _partition(runtime, each.topic, each.group, owner.partition)
+                        sampled[key] = (each.group, each.topic.name, str(owner.partition)), facts
+            self._sampled = sampled
+            await asyncio.sleep(_SAMPLE_S)

@@ -119,8 +119,8 @@ class Tail(Generic[E]):
     async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
         """Yield the events from `start` on, and log the gaps."""
         async with self.reader(start) as reader:
-            while True:
-                if isinstance(found := await reader.next(), Gap):
+            while (found := await reader.next()) is not None:
+                if isinstance(found, Gap):
                     _log.warning("a reader of %r misses events of partition %d: %s", self.topic, *found)
                 else:
                     yield found
@@ -170,27 +170,36 @@ class Reader(Generic[E]):
         self.positions: list[Position] = [*positions, *[Position(0)] * (len(ends) - len(positions))]
         """Behind everything that `next` has returned. A partition that was added since is read from 0."""
         self.changed: asyncio.Event = asyncio.Event()
+        """Set while there may be something to read."""
+        self.changed.set()
         self._tail = tail
         self._key = key
         self._partition = -1
         self._page: deque[Stored] = deque()
         self._ahead = {at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset}
 
-    async def next(self) -> Event[E] | Gap:
-        """Wait for the next event, also through an outage. Cancelling the wait loses nothing."""
+    async def next(self, *, wait: bool = True) -> Event[E] | Gap | None:
+        """Return the next event, however long that takes. Cancelling the call loses nothing.
+
+        Without `wait`, it returns None at the end of the topic, and raises the errors of an outage.
+        """
         if self._ahead:
             partition, end = self._ahead.popitem()
             self.positions[partition] = end
             return Gap(partition, "the partition ends before this position; was an older copy restored?")
-        while True:
+        while wait or self.changed.is_set():
+            await self.changed.wait()
             try:
                 found = await (self._take() if self._page else self._fetch())
             except (DeadlineExceeded, Overloaded, Unavailable) as error:
+                if not wait:
+                    raise
                 _log.warning("reading %r failed; retrying in %g s: %s", self._tail.topic, _RETRY_S, error)
                 await asyncio.sleep(_RETRY_S)
             else:
                 if found is not None:
                     return found
+        return None
 
     async def _take(self) -> Event[E] | Gap | None:
         """Move past the first record of the page, and return it unless it is not for this reader."""
@@ -206,9 +215,8 @@ class Reader(Generic[E]):
         return found
 
     async def _fetch(self) -> Gap | None:
-        """Get a page from the next partition that has unread records, or wait until one may have some."""
+        """Get a page from the next partition that has unread records."""
         await asyncio.sleep(0)  # Some engines answer without waiting. A long backlog must not block the loop.
-        self.changed.clear()
         for _ in self.positions:
             partition = self._partition = (self._partition + 1) % len(self.positions)
             offset, number = self.positions[partition]
@@ -220,7 +228,8 @@ class Reader(Generic[E]):
                 self._page.extend(segment.records)
                 if not segment.records:
                     self.positions[partition] = Position(max(offset, segment.next_offset), number)
-                if segment.next_offset > offset:
-                    return None
-        await self.changed.wait()
+                if segment.next_offset <= offset:  # A replica does not have them yet.
+                    await asyncio.sleep(_RETRY_S)
+                return None
+        self.changed.clear()
         return None
