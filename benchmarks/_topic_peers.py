@@ -89,7 +89,7 @@ def _kafka_topic(url: str, name: str) -> str:
 
 
 def _kafka_consumer(load: Load, common: dict[str, Any]) -> None:
-    """Start a consumer that fetches in a thread, and commits the offsets of handled events once a second."""
+    """Start a consumer in a thread. It commits the offsets of handled events once a second."""
     from confluent_kafka import Consumer
 
     offsets = {"enable.auto.offset.store": False, "auto.commit.interval.ms": 1000}
@@ -97,16 +97,17 @@ def _kafka_consumer(load: Load, common: dict[str, Any]) -> None:
     consumer.subscribe(["plain"])
     loop = asyncio.get_running_loop()
 
-    def handle(messages: list[Any]) -> None:
-        for message in messages:
-            load.handled(decode(message.value()))
-        for last in {message.partition(): message for message in messages}.values():
-            consumer.store_offsets(last)
+    def report(events: list[Order]) -> None:
+        for event in events:
+            load.handled(event)
 
     def consume() -> None:
         while True:
-            messages = consumer.consume(1, 1) + consumer.consume(FETCH, 0)
-            loop.call_soon_threadsafe(handle, [each for each in messages if not each.error()])
+            fetched = consumer.consume(1, 1) + consumer.consume(FETCH, 0)
+            messages = [each for each in fetched if not each.error()]
+            loop.call_soon_threadsafe(report, [decode(each.value()) for each in messages])
+            for last in {each.partition(): each for each in messages}.values():
+                consumer.store_offsets(last)
 
     threading.Thread(target=consume, daemon=True).start()
 

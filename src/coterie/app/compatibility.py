@@ -5,12 +5,14 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator, Mapping
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import inspect
 
 from ..codec import codec_for, fields_of, parts, type_name
 from ..services import MethodSpec, ParameterSpec
+from ..topics import Topic
 from ..workflows import Query, Queue, Workflow
 from .app import App
 
@@ -48,6 +50,7 @@ def compare(old: App, new: App) -> list[Change]:
         _signals_and_queries,
         _queues,
         _topics,
+        _groups,
         _views,
         _locks,
         _errors,
@@ -221,18 +224,50 @@ def _queues(old: App, new: App) -> Iterator[Change]:
 
 def _topics(old: App, new: App) -> Iterator[Change]:
     for name in old.topics.keys() - new.topics.keys():
-        reason = "old nodes publish to it: new ones do not handle that"
+        reason = "old nodes may still publish to it: first release a version that does not, then remove it"
         yield Change(Verdict.TWO_STEPS, f"the topic {name!r}", reason)
     for name in new.topics.keys() - old.topics.keys():
         yield Change(Verdict.COMPATIBLE, f"the topic {name!r}", "it is new: only new nodes handle its events")
     for name in old.topics.keys() & new.topics.keys():
-        before, after = old.topics[name], new.topics[name]
-        yield from _type(f"the topic {name!r}", before.codec.info, after.codec.info)
-        if before.partitions != after.partitions:
-            reason = f"it has {before.partitions} partitions, and that cannot change: declare a new topic"
-            yield Change(Verdict.BREAKS, f"the topic {name!r}", reason)
-    for name in old.subscriptions.keys() - new.subscriptions.keys():
-        reason = "once the last old node has stopped, nobody handles its events"
+        yield from _topic(f"the topic {name!r}", old.topics[name], new.topics[name])
+
+
+def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Change]:
+    yield from _type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
+    before, after = urlsplit(old.at), urlsplit(new.at)
+    if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
+        reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"
+        yield Change(Verdict.BREAKS, what, reason)
+    elif old.partitions != new.partitions and not new.at:
+        reason = f"it has {old.partitions} partitions, and that cannot change: declare a new topic"
+        yield Change(Verdict.BREAKS, what, reason)
+    elif old.at != new.at:
+        yield Change(Verdict.COMPATIBLE, what, "its URL has changed: it must lead to the same brokers")
+    if (was := type(old.format).__name__) != type(new.format).__name__:
+        yield Change(Verdict.BREAKS, what, f"its stored events have the format {was}: declare a new topic")
+    if old.has_keys != new.has_keys:
+        reason = "only one version gives its events keys: those of the other are handled in any order"
+        yield Change(Verdict.COMPATIBLE, what, reason)
+    if old.retention_s != new.retention_s:
+        shorter_s = min(old.retention_s, new.retention_s)
+        reason = f"its retention has changed: events older than {shorter_s:g} s may be deleted at once"
+        yield Change(Verdict.COMPATIBLE, what, reason)
+
+
+def _groups(old: App, new: App) -> Iterator[Change]:
+    of_views = {each.name for app in (old, new) for view in app.views.values() for each in view.subscriptions}
+    for name in (old.subscriptions.keys() | new.subscriptions.keys()) - of_views:
+        before, after = old.subscriptions.get(name), new.subscriptions.get(name)
+        if after is None:
+            reason = "it is gone: once the last old node has stopped, nobody handles its events"
+        elif before is None:
+            reason = f"it is new and starts at {after.start}: if you renamed a group, its progress is lost"
+        elif (before.ordered, before.transaction is None) != (after.ordered, after.transaction is None):
+            reason = "it is ordered, or has a transaction, in one version only: expect the weaker promise"
+        elif before.start != after.start:
+            reason = "another start does not move a group that has run: use `coterie topics replay`"
+        else:
+            continue
         yield Change(Verdict.COMPATIBLE, f"the group {name!r}", reason)
 
 

@@ -16,10 +16,20 @@ from ..topics import Event, Topic
 from ..topics.dead_letters import DeadLetters
 from ..topics.facts import GroupFacts, PartitionFacts, TopicFacts, facts_of, with_rates
 from ..topics.positions import parse_start
-from ..topics.reading import Gap, Tail
+from ..topics.reading import Gap
 from ..topics.rewinding import Rewind, plan_rewind, rewind
 from . import dead_letters
-from .options import Command, ListGroup, as_json, engine_options, epilog, load, note_if_empty, read_json, target
+from .options import (
+    Command,
+    ListGroup,
+    as_json,
+    engine_options,
+    epilog,
+    load,
+    note_if_empty,
+    read_json,
+    target,
+)
 from .output import echo, json_line, moment, print_json, print_table, span, visible
 from .topic_options import confirm, counted, find, plain_value, topic_name, with_runtime
 
@@ -186,9 +196,8 @@ def tail(
     topic = find("topic", name, app.topics)
 
     async def follow(runtime: Runtime) -> None:
-        source: Tail[Any] = runtime.bindings[Tail, topic]
-        count = 0
-        async with source.reader(parse_start(start, runtime.ports.clock.time()), key) as reader:
+        begin, count = parse_start(start, runtime.ports.clock.time()), 0
+        async with topic.binding().tail.reader(begin, key) as reader:
             while count != limit and (found := await reader.next(wait=not no_follow)) is not None:
                 if isinstance(found, Gap):
                     echo(visible(f"partition {found.partition}: {found.reason}"), err=True)
@@ -221,7 +230,9 @@ def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
 @topic_name
 @click.option("--group", required=True, help="The group that is to handle the events.")
 @click.option("--from", "start", required=True, help=_FROM)
-@click.option("--partition", "partitions", type=int, multiple=True, help="Only this partition; may be repeated.")
+@click.option(
+    "--partition", "partitions", type=int, multiple=True, help="Only this partition; may be repeated."
+)
 @click.option("--dry-run", is_flag=True, help="Show the offsets, and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @engine_options

@@ -1,6 +1,6 @@
 """Typed values to bytes and back, and the frames that carry them."""
 
-from .descriptions import fields_of, parts
+from .descriptions import fields_of, fingerprint, parts
 from .encryption import EncryptionKeys
 from .immutable import is_immutable
 from .losses import loss_check
@@ -39,6 +39,7 @@ __all__ = [
     "field_finder",
     "fields_of",
     "fields_with_defaults",
+    "fingerprint",
     "is_immutable",
     "loss_check",
     "parts",

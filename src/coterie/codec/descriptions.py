@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import sys
+import zlib
 from collections.abc import Iterator
 from typing import Any, get_args
 
 from msgspec import inspect
 
-__all__ = ["LISTS", "described", "fields_of", "is_model", "names_in_data", "parts"]
+__all__ = ["LISTS", "described", "fields_of", "fingerprint", "is_model", "names_in_data", "parts"]
 
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
 
@@ -44,6 +45,19 @@ def _parts(info: Any, seen: set[int], *, in_models: bool) -> Iterator[Any]:
     model: Any = getattr(info, "cls", None)
     if in_models and is_model(model):
         yield from _parts(_model_fields(model), seen, in_models=True)
+
+
+def fingerprint(info: Any) -> int:
+    """Return a checksum of the fields, choices and limits of a type. It is the same in every process."""
+    facts: list[object] = []
+    for part in parts(info, in_models=True):
+        settings = (getattr(part, name) for name in part.__struct_fields__ if name != "default")
+        facts += [type(part).__name__, *(each for each in settings if isinstance(each, str | int | float))]
+        if isinstance(part, inspect.EnumType):
+            facts += [member.value for member in part.cls]
+        elif isinstance(part, inspect.LiteralType):
+            facts += sorted(part.values, key=repr)
+    return zlib.crc32(repr(facts).encode())
 
 
 def fields_of(info: Any) -> tuple[inspect.Field, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, NamedTuple
 from urllib.parse import parse_qsl
@@ -21,9 +21,8 @@ from ..errors import (
     Unavailable,
 )
 from ..topics import Event, Topic
-from ..topics.positions import parse_start
+from ..topics.positions import Start, parse_start
 from ..topics.reading import Gap, Position
-from ..topics.subscription import Start
 from .access import Access
 from .backend import Backend
 from .config import GatewayConfig

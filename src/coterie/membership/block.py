@@ -74,6 +74,7 @@ class MembershipBlock(Block):
                 services=runtime.services,
                 workflows=runtime.workflows,
                 subscriptions=runtime.subscriptions,
+                schemas=runtime.schemas,
                 state=MemberState.SERVING,
                 started=runtime.ports.clock.time(),
                 version=__version__,

@@ -191,7 +191,7 @@ class Node:
         return self.app.declared(Subscription)
 
     def tail(self, topic: Topic[Any]) -> Tail[Any]:
-        tail: Tail[Any] = self.runtime.bindings[Tail, topic]
+        tail: Tail[Any] = self.runtime.bindings[topic].tail
         return tail
 
     @property

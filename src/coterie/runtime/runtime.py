@@ -78,6 +78,8 @@ class Runtime:
         """The names of the workflows that it runs, with their versions."""
         self.subscriptions: tuple[str, ...] = ()
         """The groups, with their topics, whose events it handles: `shipping/orders`."""
+        self.schemas: dict[str, int] = {}
+        """A fingerprint of the type of each topic."""
         self.pending: Callable[[], int] = lambda: 0
         """Returns how many calls it is answering."""
         self.bindings: dict[object, Any] = {}

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from ..background import Background
+from ..codec import fingerprint
 from ..errors import Unavailable, Unsupported
 from ..ports.store import Entry
 from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
@@ -16,11 +17,11 @@ from ..telemetry import Counter, Family, gauge
 from .consumer import Consumer
 from .delegation import assist
 from .external import ExternalLog
+from .facts import LagMetrics
 from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import RELAY, Keys
 from .publishing import IDS_S, Publisher
-from .reading import Tail
 from .relay import Relay, sweep
 from .subscription import Subscription
 from .topic import Topic
@@ -69,7 +70,6 @@ class TopicBlock(Block):
         for topic in topics:
             publisher = Publisher(runtime, self._keys, topic)
             self._publishers[topic] = runtime.bindings[topic] = publisher
-            runtime.bindings[Tail, topic] = Tail(topic, publisher, runtime.ports.entropy.random)
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.open()
         views = runtime.app.declared(View).values()
@@ -89,6 +89,8 @@ class TopicBlock(Block):
                 *(coordinator_unit(runtime, view) for view in views),
             ]
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
+            self._lag = LagMetrics(self._groups, self._background)
+            runtime.schemas = {each.name: fingerprint(each.codec.info) for each in topics}
             runtime.subscriptions = tuple(unit.name for unit in units)
             for subscription in subscriptions:
                 if subscription.delegates:
@@ -141,8 +143,8 @@ class TopicBlock(Block):
         await self._background.stop()
         if self._groups is not None:
             await self._groups.close()
-        for topic, publisher in self._publishers.items():
-            await self.runtime.bindings[Tail, topic].close()
+        for publisher in self._publishers.values():
+            await publisher.tail.close()
             await publisher.close()
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.close()
@@ -150,6 +152,7 @@ class TopicBlock(Block):
     def collect(self) -> Iterable[Family]:
         if self._groups is not None:
             yield self._events.family()
+            yield from self._lag.collect()
             told = "Partitions that this node works on."
             yield gauge("coterie_partitions", told, len(self._groups.owned))
 

@@ -87,6 +87,8 @@ class Checkpoint:
             cursor = Cursor(await start_of(publisher.log, *where, subscription.start))
         else:
             cursor = self._saved = read_cursor(entry.value)
+        if cursor.rewound is not None:
+            cursor = await forget_lost(self.journal, self._owner, cursor, cursor.rewound)
         handled = await self._handled()
         end = (await publisher.log.bounds(*where)).next
         if max(cursor.position, max(handled, default=-1) + 1) > end:

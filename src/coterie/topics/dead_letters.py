@@ -15,7 +15,7 @@ from ..errors import Conflict
 from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Runtime, read_all
-from .events import ID, NUMBER, ONLY, header, number_of
+from .events import ID, NUMBER, ONLY, number_of
 from .keys import Keys
 from .publishing import Publisher
 from .reading import Position

@@ -145,7 +145,11 @@ class LagMetrics:
         owned = [sample for key, sample in self._sampled.items() if key in self._groups.owned]
         for name, field, text in (
             ("coterie_group_lag_events", "lag", "Events that a group has yet to handle."),
-            ("coterie_group_lag_seconds", "oldest_s", "The age of the oldest event that it has yet to handle."),
+            (
+                "coterie_group_lag_seconds",
+                "oldest_s",
+                "The age of the oldest event that it has yet to handle.",
+            ),
         ):
             samples = tuple(Sample(labels, getattr(facts, field) or 0) for labels, facts in owned)
             yield Family(name=name, kind="gauge", help=text, labels=_LABELS, samples=samples)

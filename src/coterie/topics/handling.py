@@ -14,7 +14,8 @@ import msgspec
 
 from ..codec import UNREADABLE
 from ..context import CURRENT, Call
-from ..errors import DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from ..errors import DeadlineExceeded, InvalidArgument, Outcome, Overloaded, Unavailable
+from ..membership import MembershipBlock
 from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Execution, Operation, Runtime
@@ -90,8 +91,21 @@ class Handler:
                 ]
             value = topic.decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
-            raise Undecodable(f"the event does not fit the type of {topic!r}: {error}") from error
+            raise self._undecodable(error) from error
         return value if gives == "value" else event_of(value, topic.name, partition, events[0], attempt)
+
+    def _undecodable(self, error: Exception) -> Exception:
+        """Return the error for an event that this node cannot decode. During an upgrade, the event waits."""
+        topic = self.subscription.topic
+        reason, ours = (
+            f"the event does not fit the type of {topic!r}: {error}",
+            self._runtime.schemas[topic.name],
+        )
+        for member in self._runtime.block(MembershipBlock).members:
+            if member.schemas.get(topic.name, ours) != ours:
+                waits = f"{member.name} declares another type, so it waits until the upgrade is complete"
+                return Unavailable(f"{reason}; {waits}", outcome=Outcome.NOT_APPLIED)
+        return Undecodable(reason)
 
     def failed(self, partition: int, event: Stored, attempt: int, error: BaseException) -> float | None:
         """Note a failed attempt. Return the seconds until the next one, or None to give the event up."""
@@ -118,6 +132,7 @@ class Handler:
         """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
         subscription, record = self.subscription, event.record
         facts = {
+            "topic": subscription.topic.name,
             "group": subscription.group,
             "partition": str(partition),
             "offset": str(event.offset),

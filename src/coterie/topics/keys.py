@@ -8,6 +8,7 @@ out/<topic>/<partition>/<time>/<id>     events that a commit has published, on t
 later/<topic>/<partition>/<time>/<id>   events that are to be published later
 relay/<topic>/<partition>               which of them are being written to the Log
 id/<topic>/<id>                         ids of events that were published before
+resolved/<topic>/<partition>/...        dead letters that were replayed or dropped
 writer/<topic>                          what marks the headers of this app in an external topic
 """
 
@@ -29,6 +30,7 @@ class Keys:
         self.groups: str = f"{self.all}group/"
         self.plans: str = f"{self.groups}plan/"
         self.owners: str = f"{self.groups}owner/"
+        self.cursors: str = f"{self.all}cursor/"
         self.ids: str = f"{self.all}id/"
 
     def owner(self, unit: str, partition: int) -> str:
@@ -37,7 +39,7 @@ class Keys:
 
     def cursor(self, unit: str, partition: int) -> str:
         """Return the key of how far a group has come."""
-        return f"{self.all}cursor/{unit}/{partition:04}"
+        return f"{self.cursors}{unit}/{partition:04}"
 
     def done(self, unit: str, partition: int) -> str:
         """Return what the keys of handled events begin with."""
@@ -58,6 +60,10 @@ class Keys:
     def writer(self, topic: str) -> str:
         """Return the key of the app's writer id for an external topic."""
         return f"{self.all}writer/{topic}"
+
+    def resolved(self, topic: str, partition: int) -> str:
+        """Return what the markers of resolved dead letters begin with."""
+        return f"{self.all}resolved/{topic}/{partition:04}/"
 
     def id(self, topic: str, id_: str) -> str:
         """Return the key that says that an event with this id was published."""

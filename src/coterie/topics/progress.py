@@ -47,11 +47,19 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     number: int = 0
     """The greatest outbox number among the events before the position."""
     parked: Mapping[str, Parked] = {}
+    rewound: int | None = None
+    """The offset from which a replay was ordered, until a consumer has cleared the journal for it."""
 
     @property
     def committed(self) -> int:
         """The end of the contiguous prefix: all events below this offset are done."""
         return min((self.position, *self.open[:1], *(each.offset for each in self.parked.values())))
+
+    def below(self, end: int) -> Cursor:
+        """Return the cursor of a group that knows nothing of the events from the offset `end` on."""
+        still_open = tuple(offset for offset in self.open if offset < end)
+        parked = {key: rest for key, rest in self.parked.items() if rest.offset < end}
+        return Cursor(min(self.position, end), still_open, self.number, parked)
 
     def lag(self, end: int) -> int:
         """Return about how many events are not done, if the partition ends at the offset `end`."""

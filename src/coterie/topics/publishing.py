@@ -4,43 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..background import Background
 from ..context import CURRENT
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
 from ..ports import Log, Store
-from ..ports.log import Record, Stored, validate_records
+from ..ports.log import Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime
 from ..state.fencing import commit_fenced, commit_step
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
-from .events import Event, event_of, number_of
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
-from .positions import start_of
 from .progress import read_cursor
-from .subscription import Start, Subscription
+from .reading import Tail
+from .subscription import Subscription
 
 if TYPE_CHECKING:
     from .topic import Topic
 
 __all__ = ["IDS_S", "Publication", "Publisher"]
 
-E = TypeVar("E")
 
 IDS_S = 86400.0
 """How long the ids of events are remembered."""
 _MAX_CHUNK_BYTES = 4 * 1024 * 1024
 """So much of `publish_many` is in memory at a time."""
 _MAX_COMMIT_EVENTS = 100
-_READ = 500
-_HELD = 1000
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -61,6 +56,7 @@ class Publisher:
         self.log: Log = log
         self.name: str = f"{runtime.app.name}.{topic.name}"
         """What the Log calls the topic."""
+        self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
         self._runtime = runtime
         self._topic = topic
         self._keys = keys
@@ -210,46 +206,3 @@ class Publisher:
             return read_cursor(entry.value).lag(bounds.next)
 
         return sum(await asyncio.gather(*map(lag, range(self._topic.partitions))))
-
-    async def read(self, topic: Topic[E], start: Start) -> AsyncIterator[Event[E]]:
-        """Yield the events of all partitions."""
-        await self.create()
-        partitions = range(topic.partitions)
-        offsets = await asyncio.gather(*(start_of(self.log, self.name, each, start) for each in partitions))
-        queue: asyncio.Queue[tuple[int, Stored]] = asyncio.Queue(_HELD)
-        following = Background(self._entropy.random)
-        for partition, offset in zip(partitions, offsets, strict=True):
-            reader = _Reader(self.log, self.name, partition, offset, queue)
-            following.run(f"reading partition {partition} of {topic.name}", reader.run)
-        try:
-            while True:
-                partition, stored = await queue.get()
-                yield event_of(await topic.decoded(stored.record), topic.name, partition, stored)
-        finally:
-            await following.stop()
-
-
-class _Reader:
-    """Follows one partition from an offset on."""
-
-    def __init__(
-        self, log: Log, name: str, partition: int, offset: int, queue: asyncio.Queue[tuple[int, Stored]]
-    ) -> None:
-        self._log = log
-        self._where = name, partition
-        self._offset = offset
-        self._queue = queue
-        self._number = 0
-
-    async def run(self) -> None:
-        while True:
-            segment = await self._log.read(*self._where, self._offset, limit=_READ)
-            for stored in segment.records:
-                number = number_of(stored.record)
-                if not number or number > self._number:  # Else it was written twice.
-                    await self._queue.put((self._where[1], stored))
-                    self._number = number or self._number
-                self._offset = stored.offset + 1
-            if not segment.records:
-                self._offset = max(self._offset, segment.next_offset)
-                await self._log.wait(*self._where, self._offset)

@@ -20,8 +20,7 @@ from ..background import Background
 from ..errors import DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from ..ports.log import Segment, Stored
 from .events import ONLY, Event, event_of, header, number_of
-from .positions import start_of
-from .subscription import Start
+from .positions import Start, start_of
 
 if TYPE_CHECKING:
     from .publishing import Publisher

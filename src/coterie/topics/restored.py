@@ -41,6 +41,4 @@ async def forget_lost(journal: Journal, owner: Ownership, cursor: Cursor, end: i
             await owner.commit(Commit((rest,) if kept else (), (key,)))
     journal.keys.clear()
     journal.forget()
-    still_open = tuple(offset for offset in cursor.open if offset < end)
-    parked = {key: rest for key, rest in cursor.parked.items() if rest.offset < end}
-    return Cursor(min(cursor.position, end), still_open, cursor.number, parked)
+    return cursor.below(end)

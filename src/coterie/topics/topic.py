@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast
 from urllib.parse import urlsplit
@@ -17,6 +18,7 @@ from ..ports.store import Put, validate_key
 from ..runtime import checked_name
 from .events import Event, escaped
 from .formats import Format, Json, MessagePack, when_ready
+from .positions import checked_start
 from .subscription import Options, Start, Subscribing, Subscription
 
 if TYPE_CHECKING:
@@ -170,12 +172,14 @@ class Topic(Generic[E]):
         return await when_ready(self.decode, record)
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
-        """Yield events as they are published, without a group: everybody who reads gets all.
+        """Yield events as they are published, without a group: every reader gets all of them.
 
-        Those with the same key come in their order.
+        Events with the same key come in order. It logs a warning for events that it cannot decode or that
+        retention has deleted, and continues with the next.
         """
-        async for event in self.binding().read(self, start):
-            yield event
+        async with aclosing(self.binding().tail.events(checked_start(start, self))) as events:
+            async for event in events:
+                yield event
 
     def subscribe(
         self, *, group: str, ordered: bool = True, concurrency: int = 64, **options: Unpack[Options[E]]

@@ -20,6 +20,7 @@ from coterie.cli import main
 from coterie.codec import codec_for
 from coterie.coordination import JobPolicy
 from coterie.errors import InvalidArgument
+from coterie.topics import Json
 
 
 def app_of(tp: Any = int, name: str = "shop") -> App:
@@ -364,3 +365,33 @@ def test_the_command_compares_with_a_revision(
     assert [(each["verdict"], each["what"]) for each in found["changes"]] == [
         ("two steps", "the map 'articles'")
     ]
+
+
+def publishing(tp: Any = int, group: Any = None, **options: Any) -> App:
+    async def handle(_event: Any) -> None: ...
+
+    app = App("shop")
+    app.topic("orders", tp, **options).subscribe(**{"group": "mail"} | (group or {}))(handle)
+    return app
+
+
+@pytest.mark.parametrize(
+    ("changed", "verdict", "reason"),
+    [
+        ({"tp": int | None}, "two steps", "the old version cannot read"),
+        ({"tp": str}, "breaks", "the new version cannot read"),
+        ({"partitions": 2}, "breaks", "16 partitions"),
+        ({"format": Json()}, "breaks", "MessagePack"),
+        ({"at": "nats://events.example/orders"}, "breaks", "it has moved"),
+        ({"key": str}, "compatible", "any order"),
+        ({"retention_s": 60}, "compatible", "older than 60 s"),
+        ({"group": {"group": "email"}}, "compatible", "renamed"),
+        ({"group": {"ordered": False}}, "compatible", "weaker promise"),
+        ({"group": {"start": "latest"}}, "compatible", "does not move"),
+    ],
+)
+def test_changes_of_topics_and_groups(changed: dict[str, Any], verdict: str, reason: str) -> None:
+    worst = compare(publishing(), publishing(**changed))[0]
+    assert worst.verdict == verdict
+    assert reason in worst.reason
+    assert not compare(publishing(**changed), publishing(**changed))

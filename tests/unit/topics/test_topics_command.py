@@ -15,6 +15,7 @@ from coterie.app import load_app
 from coterie.cli import main
 from coterie.testing import Cluster
 
+POSTS = ("news_for_commands.py", "posts")
 PROGRAM = """
 from pathlib import Path
 
@@ -26,7 +27,7 @@ read = app.map("read", int)
 
 @posts.subscribe(group="readers", retry=Retry(attempts=1))
 async def handle(post: str) -> None:
-    if post == "bad" and not Path("mended").exists():
+    if post.startswith("bad") and not Path("mended").exists():
         raise ValueError("cannot read this")
     await read.update(post, lambda n: n + 1, default=0)
 
@@ -43,20 +44,20 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     (tmp_path / "news_for_commands.py").write_text(PROGRAM)
     Path(".coterie").mkdir()
 
-    def run(*words: str) -> Any:
+    def run(*words: str, fails: bool = False) -> Any:
         code: Any = 0
         try:
             main(["topics", *words])
         except SystemExit as ended:
             code = ended.code or 0
         out, err = capsys.readouterr()
-        assert code == 0, err
-        return out
+        assert bool(code) == fails, out + err
+        return err if fails else out
 
     return run
 
 
-def work(met: Callable[[dict[str, int]], bool]) -> None:
+def work(met: Callable[[dict[str, int]], bool], dead: int = 0) -> None:
     """Run a node until what the handlers have counted is enough."""
     app = load_app("news_for_commands.py")
 
@@ -66,31 +67,62 @@ def work(met: Callable[[dict[str, int]], bool]) -> None:
                 await asyncio.sleep(0.01)
             while any([await each.lag() for each in app.subscriptions.values()]):
                 await asyncio.sleep(0.05)
+            async with app.topics["posts"].dead_letters.binding().tail.reader("earliest") as letters:
+                for _ in range(dead):
+                    await letters.next()
 
     asyncio.run(main())
 
 
-def test_topics_are_shown_read_and_replayed(run: Any) -> None:
-    target = "news_for_commands.py"
-    for post in ("good", "bad"):
-        run("publish", target, "posts", json.dumps(post), "--id", post)
-        run("publish", target, "posts", json.dumps(post), "--id", post)
-    work(lambda read: read.get("others") == 2 and read.get("good") == 1)
-    (facts,) = json.loads(run(target, "--json"))["topics"]
-    assert (facts["topic"], facts["events"], facts["dead"]) == ("posts", 2, 1)
-    assert {group["group"]: group["lag"] for group in facts["groups"]} == {"others": 0, "readers": 0}
-    assert "posts" in run("list", target)
-    read = [
-        json.loads(line)
-        for line in run("read", target, "posts", "--start", "earliest", "--limit", "2", "--json").splitlines()
-    ]
-    assert {each["value"] for each in read} == {"good", "bad"}
-    (letter,) = json.loads(run("dead", target, "posts", "--json"))["dead"]
-    assert (letter["event"], letter["group"]) == ("bad", "readers")
-    assert letter["error"] == "ValueError: cannot read this"
-    assert "cannot read this" in run("dead", target, "posts")
+def listed(run: Any) -> Any:
+    return json.loads(run(*POSTS, "--interval", "0", "--json"))["topics"][0]
+
+
+def tailed(run: Any, *words: str) -> list[str]:
+    lines = run("tail", *POSTS, "--no-follow", "--json", *words).splitlines()
+    return [json.loads(line)["value"] for line in lines]
+
+
+def test_lag_tail_and_replay(run: Any) -> None:
+    for post in ("one", "two", "three"):
+        run("publish", *POSTS, json.dumps(post), "--key", "k")
+    assert tailed(run, "--from", "1h") == ["one", "two", "three"]
+    assert tailed(run, "--from", "1", "--limit", "1") == ["two"]
+    assert tailed(run, "--from", "earliest", "--key", "other") == tailed(run, "--from", "2999-01-01") == []
+    for group in listed(run)["groups"]:
+        assert sorted(each["lag"] for each in group["partitions"]) == [0, 3]
+        assert group["oldest_s"] > 0
+    replay = ("replay", *POSTS, "--group", "readers", "--from")
+    run(*replay, "2", "--yes")  # The group has never run.
+    work(lambda read: read == {"three": 1, "others": 3})
+    assert "--yes" in run(*replay, "earliest", fails=True)
+    assert "would handle 3 events" in run(*replay, "earliest", "--dry-run")
+    assert [(each["lag"], each["oldest_s"]) for each in listed(run)["groups"]] == [(0, None)] * 2
+    run(*replay, "1", "--yes")
+    assert [each["lag"] for each in listed(run)["groups"]] == [0, 2]
+    work(lambda read: read == {"two": 1, "three": 2, "others": 3})
+    assert "readers 1 3 3 0 - none" in " ".join(run(*POSTS, "--interval", "0").split())
+    assert "10m" in run(*replay, "yesterday", fails=True)
+    assert "partitions 0 to 1" in run(*replay, "0", "--partition", "2", fails=True)
+    assert "did you mean readers" in run("replay", *POSTS, "--group", "reader", "--from", "0", fails=True)
+
+
+def test_dead_letters_are_shown_and_resolved_once(run: Any) -> None:
+    for post in ("bad", "bad", "bad too"):
+        run("publish", *POSTS, json.dumps(post), "--id", post, "--key", "k")
+    work(lambda read: read.get("others") == 2, dead=2)
+    assert listed(run)["dead_letters"] == 2
+    first, second = json.loads(run("dead-letters", "show", *POSTS, "--json"))["dead_letters"]
+    assert (first["value"], first["group"], first["attempts"]) == ("bad", "readers", 1)
+    assert "ValueError: cannot read this" in run("dead-letters", "show", *POSTS)
+    assert "in handle" in run("dead-letters", "show", *POSTS, first["id"])
+    assert "--all" in run("dead-letters", "drop", *POSTS, fails=True)
+    assert "9:9" in run("dead-letters", "drop", *POSTS, first["id"], "9:9", fails=True)
+    assert run("dead-letters", "drop", *POSTS, "--all", "--group", "others") == "Dropped 0 dead letters.\n"
+    assert run("dead-letters", "drop", *POSTS, second["id"]) == "Dropped 1 dead letter.\n"
     Path("mended").touch()
-    assert run("replay", target, "posts") == "1 events go to their groups again.\n"
-    assert run("replay", target, "posts") == "0 events go to their groups again.\n"
-    work(lambda read: read.get("bad") == 1)
-    work(lambda read: read == {"good": 1, "bad": 1, "others": 2})
+    assert run("dead-letters", "replay", *POSTS, "--all") == "Replayed 1 dead letter.\n"
+    assert run("dead-letters", "replay", *POSTS, "--all") == "Replayed 0 dead letters.\n"
+    work(lambda read: read == {"bad": 1, "others": 2})
+    assert listed(run)["dead_letters"] == 0
+    assert tailed(run, "--from", "earliest") == ["bad", "bad too"]
