@@ -13,6 +13,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+import time
 import tomllib
 from collections.abc import Awaitable, Callable, Mapping
 from importlib import import_module
@@ -147,10 +148,22 @@ async def _confluent_kafka(load: Load) -> Publish:
 
 
 async def _faststream_kafka(load: Load) -> Publish:
+    """Commits once a second. Its own policy for at least once commits each event, which floods the broker."""
+    commit_at = 0.0
+
+    async def handle(event: Order) -> None:
+        nonlocal commit_at
+        load.handled(event)
+        if time.monotonic() >= commit_at:
+            commit_at = time.monotonic() + 1
+            await broker.context.get_local("message").ack()
+
     broker = import_module("faststream.confluent").KafkaBroker(
         _kafka_topic(load.url, "fast"), acks="all", enable_idempotence=True, linger_ms=1, logger=None
     )
-    await _faststream(load, broker, "fast", group_id="fast", auto_offset_reset="earliest")
+    options = {"ack_policy": import_module("faststream").AckPolicy.MANUAL, "no_reply": True}
+    broker.subscriber("fast", group_id="fast", auto_offset_reset="earliest", **options)(handle)
+    await broker.start()
     return lambda event: broker.publish(event, "fast", key=event.key.encode())
 
 

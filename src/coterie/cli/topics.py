@@ -103,7 +103,7 @@ async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> tu
     """Return the facts of a topic, and how many open dead letters it has."""
     dead, clock = 0, runtime.ports.clock
     async with aclosing(DeadLetters(runtime, topic).open()) as letters:
-        while dead < _MAX_COUNTED and await anext(letters, None):
+        while dead < _MAX_COUNTED and await anext(letters, None) is not None:
             dead += 1
     facts, began = await facts_of(runtime, topic), clock.monotonic()
     if interval_s:

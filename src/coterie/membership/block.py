@@ -74,7 +74,7 @@ class MembershipBlock(Block):
                 services=runtime.services,
                 workflows=runtime.workflows,
                 subscriptions=runtime.subscriptions,
-                schemas=runtime.schemas,
+                schemas=tuple(runtime.schemas.items()),
                 state=MemberState.SERVING,
                 started=runtime.ports.clock.time(),
                 version=__version__,

@@ -35,8 +35,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """Each version by itself: `checkout` and `checkout@2`."""
     subscriptions: tuple[str, ...] = ()
     """The groups whose events it handles, with their topics: `shipping/orders`."""
-    schemas: dict[str, int] = {}
-    """A fingerprint of the type of each topic that it declares."""
+    schemas: tuple[tuple[str, int], ...] = ()
+    """The topics that it declares, each with a fingerprint of its type."""
     state: MemberState = MemberState.STARTING
     started: float = 0.0
     """Seconds since 1970, by its own clock; for people."""

@@ -97,12 +97,10 @@ class Handler:
     def _undecodable(self, error: Exception) -> Exception:
         """Return the error for an event that this node cannot decode. During an upgrade, the event waits."""
         topic = self.subscription.topic
-        reason, ours = (
-            f"the event does not fit the type of {topic!r}: {error}",
-            self._runtime.schemas[topic.name],
-        )
+        ours = self._runtime.schemas[topic.name]
+        reason = f"the event does not fit the type of {topic!r}: {error}"
         for member in self._runtime.block(MembershipBlock).members:
-            if member.schemas.get(topic.name, ours) != ours:
+            if dict(member.schemas).get(topic.name, ours) != ours:
                 waits = f"{member.name} declares another type, so it waits until the upgrade is complete"
                 return Unavailable(f"{reason}; {waits}", outcome=Outcome.NOT_APPLIED)
         return Undecodable(reason)

@@ -248,11 +248,11 @@ async def test_clients_are_limited_and_share_their_reads(protocol: str, monkeypa
         log, reads = posts.binding().log, []
         read = log.read
         monkeypatch.setattr(
-            log, "read", lambda *where, limit: reads.append(where) or read(*where, limit=limit)
+            log, "read", lambda *where, limit: reads.append(limit) or read(*where, limit=limit)
         )
         await posts.publish("a")
         assert [await values(each, 1) for each in clients] == [["a"]] * 5
-        assert len(reads) == 1
+        assert sum(limit > 1 for limit in reads) == 1  # Retention reads single records.
 
 
 @both

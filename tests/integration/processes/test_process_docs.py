@@ -27,6 +27,7 @@ VARYING = (
     (r" \d+ s \d+ 0 none http", " N s N 0 none http"),  # How long a node is up, and how many calls it had.
     (r"(127\.0\.0\.1:PORT) \d+$", r"\1 PID"),
     (r": partitions \d+", ": partitions N"),
+    (r"^\S+ \S+ (\d+:\d+ )", r"DATE TIME \1"),
     (r'"version": \d+', '"version": N'),
     (r" failed shop-\d \S+ \S+ ", " failed NODE DATE TIME "),
     (r"^(\w+ \d+) \d+$", r"\1 VERSION"),

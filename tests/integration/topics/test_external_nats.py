@@ -81,10 +81,9 @@ async def test_a_subject_of_others_is_read_and_written(server: str) -> None:
 
 
 async def _letters(topic: Any) -> AsyncIterator[bytes]:
-    from coterie.topics.facts import stored_events
-
+    dead = topic.dead_letters.binding()
     while True:
-        async for _, stored in stored_events(topic.dead_letters):
+        for stored in (await dead.log.read(dead.name, 0, 0)).records:
             yield stored.record.value
         await asyncio.sleep(0.05)
 
