@@ -1,4 +1,4 @@
-"""The commands that change runs of workflows: those that are named, or all that a filter takes."""
+"""The commands that change runs of workflows: those that are named, or all that a filter selects."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..app import App
 from ..errors import Conflict, CoterieError, InvalidArgument, NotFound, Overloaded, most_similar
 from ..node import NodeConfig
 from ..workflows import Head, Runs, Status
-from ..workflows.history import Filter, find_runs, fork, runs_in_pages
+from ..workflows.history import Filter, find_runs, fork, runs_in_pages, terminate
 from .options import Command, as_json, engine_options, epilog, load, read_json, target
 from .output import echo, error_facts, print_json, visible
 from .workflow_options import filter_of, filter_options, with_runs
@@ -71,9 +71,16 @@ _CANCEL = _Change(
     lambda head: not head.has_ended and head.cause is None,
     _if_done(Runs.cancel),
 )
+_TERMINATE = _Change(
+    "terminate them, and undo nothing",
+    "was terminated",
+    (Status.PARKED,),
+    lambda head: not head.has_ended,
+    _if_done(terminate),
+)
 _RESUME = _Change(
-    "let them go on with the step at which they stopped",
-    "goes on",
+    "resume them at the step where they stopped",
+    "was resumed",
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
     _if_done(Runs.resume),
@@ -118,7 +125,7 @@ def _signal(app: App, name: str, value: str) -> _Change:
         f"give them the signal {name!r}",
         f"has the signal {name!r}",
         (Status.DUE,),
-        lambda head: not head.has_ended and (head.status is not Status.DUE or head.signal == name),
+        lambda head: not head.has_ended and (head.status is not Status.DUE or name in head.signals),
         act,
     )
 
@@ -129,7 +136,7 @@ def _options(function: Callable[..., Any]) -> Callable[..., Any]:
         as_json,
         engine_options,
         click.option("--yes", is_flag=True, help="Do not ask before many runs are changed."),
-        click.option("--all", "all_", is_flag=True, help="All runs that it can be done to."),
+        click.option("--all", "all_", is_flag=True, help="All runs that the command applies to."),
         filter_options,
         click.argument("paths", nargs=-1, metavar="[RUN]..."),
     ):
@@ -151,7 +158,7 @@ def _apply(
     json_: bool,
     loaded: tuple[App, NodeConfig],
 ) -> None:
-    """Change the runs that are named, or those that the filter takes once somebody has agreed."""
+    """Change the runs that are named, or those that the filter selects once somebody has agreed."""
     filtered = bool(statuses or workflow or attributes or all_)
     if bool(paths) == filtered:
         raise InvalidArgument(
@@ -192,12 +199,12 @@ def _agreed(
     found = with_runs(*loaded, lambda runs: find_runs(runs, wanted, may=change.may, limit=_LOOK_AHEAD))
     if found and ask:
         if json_ or not sys.stdin.isatty():
-            raise InvalidArgument("nobody can be asked here whether to change many runs", hint="add --yes")
+            raise InvalidArgument("changing many runs needs a confirmation", hint="add --yes")
         count = f"{_LOOK_AHEAD:,} runs or more" if len(found) == _LOOK_AHEAD else _count(len(found))
         named = ", ".join(visible(head.path) for head in found[:3])
         others = " and others" if len(found) > 3 else ""
         echo(f"This finds {count}: {named}{others}. It will {change.verb}.")
-        click.confirm("Go on?", abort=True)
+        click.confirm("Continue?", abort=True)
     if not found and not json_:
         echo("There are no such runs.")
     return bool(found) or json_
@@ -289,9 +296,9 @@ def _loaded(target: str, given: dict[str, Any]) -> dict[str, Any]:
 @click.option("--id", "id_", default="", help="The id of the new run; by default the old one and the step.")
 @_options
 def _fork_command(target: str, step: str, id_: str, **given: Any) -> None:
-    """Start new runs that begin with what others had done before a step. The others stay as they are.
+    """Start new runs that reuse what other runs did before a step. The originals stay as they are.
 
-    The new run never undoes what it has not done itself. A filter takes parked and failed runs by default.
+    The new run never undoes what it has not done itself. A filter selects parked and failed runs by default.
     """
     if id_ and len(given["paths"]) != 1:
         raise InvalidArgument(
@@ -315,7 +322,7 @@ def _fork_command(target: str, step: str, id_: str, **given: Any) -> None:
 def _signal_command(target: str, name: str, value: str, **given: Any) -> None:
     """Give runs the signal NAME. VALUE is JSON; `-` reads it from standard input.
 
-    A filter takes the runs that wait for it now.
+    A filter selects the runs that wait for it now.
     """
     loaded = _loaded(target, given)
     _apply(_signal(loaded["loaded"][0], name, value), "signal", target=target, **loaded)
@@ -332,17 +339,25 @@ commands: tuple[click.Command, ...] = (
     _command(
         "resume",
         _RESUME,
-        "Let parked runs go on with the step at which they stopped. Mend the cause before.",
+        "Resume parked runs at the step where they stopped. Fix the cause first.",
         "coterie workflows resume shop:app checkout/order-7",
         "coterie workflows resume shop:app --workflow checkout --yes",
     ),
     _command(
         "retry",
         _RETRY,
-        "Start runs again, from the beginning, that have failed or were cancelled. "
-        "A filter takes those that have failed by default.",
+        "Restart failed or cancelled runs from the beginning. "
+        "A filter selects those that have failed by default.",
         "coterie workflows retry shop:app checkout/order-7",
         "coterie workflows retry shop:app --status failed --status cancelled --workflow checkout",
+    ),
+    _command(
+        "terminate",
+        _TERMINATE,
+        "End runs without undoing anything: the last resort for runs that can neither finish nor be "
+        "cancelled. Needs no node. By default, a filter selects parked runs.",
+        "coterie workflows terminate shop:app checkout/order-7",
+        "coterie workflows terminate shop:app --workflow checkout@1 --status due   # its code is gone",
     ),
     _fork_command,
     _signal_command,

@@ -69,7 +69,7 @@ def filter_of(
 
 
 def with_runs(app: App, config: NodeConfig, body: Callable[[Runs], Awaitable[T]]) -> T:
-    """Return what `body` returns, given the runs of the app. No node need be there."""
+    """Return what `body` returns, given the runs of the app. Needs no running node."""
     if not app.workflows:
         raise NotFound(f"the app {app.name!r} declares no workflows", hint="@app.workflow declares one")
 

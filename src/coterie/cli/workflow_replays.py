@@ -1,4 +1,4 @@
-"""`coterie workflows export` and `replay`: recorded runs, and whether new code can go on with them."""
+"""`coterie workflows export` and `replay`: recorded runs, and whether new code can continue them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _GOOD = (Status.DONE, Status.FAILED, Status.CANCELLED, Status.DUE, Status.RUNNIN
 @click.argument("paths", nargs=-1, metavar="[RUN]...")
 @filter_options
 @click.option(
-    "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="At most so many."
+    "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Show at most this many."
 )
 @engine_options
 def export(
@@ -74,9 +74,9 @@ def export(
 @click.argument("files", nargs=-1, required=True, metavar="FILE...")
 @as_json
 def replay_command(target: str, files: tuple[str, ...], json_: bool) -> None:
-    """Show whether the code of TARGET could go on with the runs in FILE. No step is done.
+    """Show whether the code of TARGET could continue the runs in FILE. No step is done.
 
-    Exits with 1 if it could not go on with one: then declare a new version beside the old one.
+    Exits with 1 if it could not continue one: then declare a new version beside the old one.
     """
     app, _, _ = load(target, {})
 
@@ -90,5 +90,5 @@ def replay_command(target: str, files: tuple[str, ...], json_: bool) -> None:
     else:
         for run, problem in wrong.items():
             echo(click.style(visible(run), fg="red") + f": {visible(problem)}")
-        echo(f"{len(problems) - len(wrong)} of {len(problems)} recorded runs could go on with this code.")
+        echo(f"{len(problems) - len(wrong)} of {len(problems)} recorded runs could continue this code.")
     sys.exit(1 if wrong else 0)

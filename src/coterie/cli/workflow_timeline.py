@@ -28,7 +28,7 @@ _LOOKS = {
     "undone": ("▓", "<", "yellow"),
     "failed": ("▒", "x", "red"),
     "waited": ("░", ".", "blue"),
-    "under way": ("█", ">", "cyan"),
+    "in progress": ("█", ">", "cyan"),
     "waits": ("░", ".", "cyan"),
     "next": ("", "", "yellow"),
 }
@@ -42,7 +42,7 @@ class Step(msgspec.Struct, kw_only=True):
     """3, or 4.0.1 for the first step in the first branch of a `gather`."""
     step: str
     state: str
-    """`done`, `undone`, `failed`, `waited`, `under way`, `waits` or `next`."""
+    """`done`, `undone`, `failed`, `waited`, `in progress`, `waits` or `next`."""
     began: float | None = None
     took_s: float | None = None
     attempts: int = 1
@@ -89,13 +89,13 @@ def steps_of(head: Head, records: Mapping[str, Record], replayed: Replayed, now:
     if head.has_ended:
         return steps
     if head.cause is not None:
-        state = "under way" if head.status is Status.RUNNING else "next"
+        state = "in progress" if head.status is Status.RUNNING else "next"
         return steps + [Step(number="", step=f"undo {name}", state=state) for name in replayed.undo[:1]]
     is_running = head.status is Status.RUNNING
     for position, name in replayed.open:
         if position not in records:
-            step = Step(number=number_of(position), step=name, state="under way" if is_running else "next")
-            if name.startswith("signal ") and (is_running or head.signal):
+            step = Step(number=number_of(position), step=name, state="in progress" if is_running else "next")
+            if name.startswith("signal ") and (is_running or head.signals):
                 step.state = "waits"
             if step.state != "next":
                 step.began = ends.before(position)

@@ -39,7 +39,7 @@ _MOST_SHOWN = 400
 
 @click.group("workflows", cls=ListGroup, invoke_without_command=False)
 def command() -> None:
-    """Show the runs of workflows, and cancel them or let them go on.
+    """Show the runs of workflows, and cancel, resume or retry them.
 
     `coterie workflows TARGET` lists them. The commands that change runs take names of runs, or a filter.
     """
@@ -62,7 +62,7 @@ for _each in (*changes, export, replay_command):
 @target
 @filter_options
 @click.option(
-    "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="At most so many."
+    "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Show at most this many."
 )
 @engine_options
 @as_json
@@ -75,9 +75,9 @@ def list_(
     json_: bool,
     **options: Any,
 ) -> None:
-    """List runs: where they are, and why they do not go on. By default all that have not ended.
+    """List runs: where they are, and what they wait for. By default all that have not ended.
 
-    No node need be there. Times are UTC.
+    Needs no running node. Times are UTC.
     """
     app, config, _ = load(target, options)
     if not app.workflows:
@@ -124,6 +124,10 @@ async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
 def _note(runs: Runs, head: Head) -> str:
     if head.error:
         return head.error
+    if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
+        return f"waits for a node with {head.title}: deploy that version, or terminate the run"
+    if head.queued and head.queue not in runs.queues:
+        return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
     if head.cause is not None:
         told = f"{head.cause.code}: {head.cause.message}"
         return told if head.has_ended else f"is being undone: {told}"
@@ -131,13 +135,11 @@ def _note(runs: Runs, head: Head) -> str:
         return ""
     if head.status is Status.RUNNING:
         is_gone = all(node.id != head.owner for node in runs.nodes)
-        return f"its node {head.node} is gone: another one goes on with it" if is_gone else ""
+        return f"its node {head.node} is gone: another will take over" if is_gone else ""
     if head.queued:
         return f"waits for a place in the queue {head.queue!r}"
-    if head.signal:
-        return f"waits for the signal {head.signal!r}"
-    if runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
-        return f"waits for a node with {head.title}"
+    if head.signals:
+        return f"waits for the signal {' or '.join(map(repr, head.signals))}"
     return ""
 
 
@@ -146,11 +148,11 @@ def _what_to_do(target: str, runs: Runs, heads: list[Head]) -> Iterator[str]:
     parked = [head.path for head in heads if head.status is Status.PARKED]
     if parked:
         are = "is" if len(parked) == 1 else "are"
-        yield f"{len(parked)} of them {are} parked, and waiting for you. See why, mend the cause, and resume:"
+        yield f"{len(parked)} of them {are} parked, and waiting for you. See why, fix the cause, and resume:"
         yield click.style(f"  coterie workflows show {target} {parked[0]}", fg="cyan")
         yield click.style(f"  coterie workflows resume {target} {parked[0]}", fg="cyan")
     if not runs.nodes and any(not head.has_ended for head in heads):
-        yield "No node is running, so no run goes on:"
+        yield "No node is running, so no run makes progress:"
         yield click.style(f"  coterie run {target}", fg="cyan")
 
 
@@ -160,7 +162,7 @@ def _row(head: Head, note: str) -> tuple[tuple[str, str] | str, ...]:
         (head.status.value, _COLOURS[head.status]),
         head.node,
         moment(head.created),
-        moment(head.due) if head.status is Status.DUE and not head.signal else "",
+        moment(head.due) if head.status is Status.DUE and not head.signals else "",
         note,
     )
 
@@ -178,7 +180,7 @@ def _facts(head: Head) -> dict[str, Any]:
         "turn": head.turn,
         "attributes": dict(head.attributes),
         "queue": head.queue or None,
-        "signal": head.signal if head.status is Status.DUE and head.signal else None,
+        "signals": head.signals,
     }
 
 
@@ -238,7 +240,7 @@ def _story(target: str, head: Head, note: str, replayed: Replayed, now: float) -
     yield click.style(visible(head.path), bold=True) + f" {visible(about)}"
     if replayed.problem and not head.has_ended:
         told = "it has not changed" if replayed.problem == head.error else visible(replayed.problem)
-        yield click.style(f"The program here cannot go on with it: {told}", fg="yellow")
+        yield click.style(f"The program here cannot continue it: {told}", fg="yellow")
     for what, words in choices.items():
         name, _, rest = words.partition(" ")
         shown = click.style(f"coterie workflows {name} {target} {rest}{visible(head.path)}", fg="cyan")
@@ -252,23 +254,27 @@ def _state(head: Head, note: str, replayed: Replayed, now: float) -> tuple[str, 
     undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
     if head.status is Status.PARKED:
         forward = f"undo {replayed.undo[0]}" if head.cause and replayed.undo else following
-        choices = {f"mend the cause, then let it go on{forward and f' with {forward}'}": "resume "}
+        choices = {f"fix the cause, then resume it{forward and f' with {forward}'}": "resume "}
         return f"is parked, and waits for you: {note}", choices | (
-            {} if head.cause or head.pivot else {undoes: "cancel "}
+            {"give up, and undo nothing more": "terminate "}
+            if head.cause or head.pivot
+            else {undoes: "cancel "}
         )
     if head.status is Status.DONE:
-        return f"has ended well, after {span(head.ended - head.created)}.", {}
+        return f"succeeded after {span(head.ended - head.created)}.", {}
+    if head.error:
+        return note, {}
     if head.has_ended:
         ended = "has failed" if head.status is Status.FAILED else "was cancelled"
-        return f"{ended}, and what it had done was undone: {note}", {"start it again": "retry "}
+        return f"{ended}, and its steps were undone: {note}", {"start it again": "retry "}
     if head.cause is not None:
         return note, {}
     signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
     answers = {f"give it the signal {name!r}, in JSON": f"signal {name} VALUE " for name in signals}
     if head.status is Status.RUNNING:
         return note or f"is running on {head.node}: {following}", answers
-    if head.signal:
-        return note, answers
+    if head.signals or head.ready:
+        return note or "waits for a node.", answers
     return note or f"sleeps until {moment(head.due)}, for another {span(head.due - now)}.", {}
 
 

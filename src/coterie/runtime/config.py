@@ -56,6 +56,8 @@ class NodeConfig:
     """How long a node that was told to stop waits for what it accepted, in seconds."""
     replies_s: float = 86400.0
     """How long the replies of idempotent calls are kept at least, in seconds."""
+    runs_s: float = 7 * 86400.0
+    """How long the runs of workflows are kept after they end, with their ids and results, in seconds."""
     zone: str = ""
     """Where the node is, for callers that prefer what is near: a rack, a data centre, a region."""
     weight: float = 1.0
@@ -86,6 +88,10 @@ class NodeConfig:
             )
         if not 0 <= self.drain_s <= 86400:
             raise InvalidConfiguration(f"drain_s must be between 0 and 86400 seconds, not {self.drain_s}")
+        if not 3600 <= self.runs_s <= 86400 * 366:
+            raise InvalidConfiguration(
+                f"runs_s must be between 3600 and {86400 * 366} seconds (366 days), not {self.runs_s}"
+            )
         if not 1 <= self.replies_s <= 86400 * 366:
             raise InvalidConfiguration(
                 f"replies_s must be between 1 and {86400 * 366} seconds (366 days), not {self.replies_s}"

@@ -129,6 +129,7 @@ class Journal:
         self._lease = lease
         self._payloads = payloads
         self._records: dict[str, tuple[Record, int]] | None = {} if new else None
+        self._added: dict[str, tuple[Record, int]] = {}  # A read that is in progress may miss these.
         self._reading = asyncio.Lock()
 
     @property
@@ -147,13 +148,12 @@ class Journal:
                         plain = await self._payloads.read(record.result)
                         records[key] = (msgspec.structs.replace(record, result=plain), version)
                 self.keys.update(records)
-                self._records = records
+                self._records, self._added = self._added | records, {}
             return self._records
 
     def add(self, key: str, record: Record) -> None:
         """Note that `record` was committed."""
-        if self._records is not None:
-            self._records[key] = (record, ABSENT)
+        (self._added if self._records is None else self._records)[key] = (record, ABSENT)
 
     def forget(self) -> None:
         """Read the Store again the next time: a commit without an answer may have added a record."""

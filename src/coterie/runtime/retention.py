@@ -9,6 +9,8 @@ from ..ports.store import Store
 __all__ = ["Retention"]
 
 _SHARES = 24
+_MOST_USES = 10_000
+"""An engine deletes all entries of a lease at once. Millions of them would stall it."""
 
 
 class Retention:
@@ -24,15 +26,19 @@ class Retention:
         self._time = asyncio.get_running_loop().time
         self._granting = asyncio.Lock()
         self._lease = 0
+        self._uses = 0
         self._until = 0.0
 
     async def lease(self) -> int:
         """Return the lease for an entry that is written now."""
-        async with self._granting:
-            if self._time() >= self._until:
-                self._lease = await self._store.grant(self._seconds + self._share_s)
-                self._until = self._time() + self._share_s
-            return self._lease
+        while self._time() >= self._until or self._uses >= _MOST_USES:
+            stale = self._lease
+            async with self._granting:
+                if self._lease == stale:
+                    self._lease = await self._store.grant(self._seconds + self._share_s)
+                    self._until, self._uses = self._time() + self._share_s, 0
+        self._uses += 1
+        return self._lease
 
     def forget(self) -> None:
         """Grant another lease for the next entry: the Store no longer knows this one."""

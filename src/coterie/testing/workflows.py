@@ -45,14 +45,16 @@ async def run_workflow(
 ) -> R:
     """Run a workflow on an empty engine, and return its result or raise its error.
 
-    Then, unless `crash_at` is empty, run it again and again: each time its node dies before or after another
-    one of its writes, and a new node goes on. Raises `AssertionError` if such a run has another result, or
-    leaves other values in the app's maps. `prepare` fills the maps before each run, and `check` looks at what
-    is there after it. Without `compare_maps`, the maps may differ, as they do if an undo leaves a trace.
-    Each run gets the `signals` when it begins: `signals=[(approved, True)]`. Clocks jump over all sleeps.
+    Then, unless `crash_at` is empty, repeat the run with a crash before and after each of its writes, and let
+    a new node finish it. Raises `AssertionError` if such a run has a different result, or leaves different
+    values in the app's maps. Pass `compare_maps=False` if they may differ, for example because an undo leaves
+    a trace.
+
+    `prepare` runs before each run, and `check` after it. Each run receives the `signals` when it starts:
+    `signals=[(approved, True)]`. Sleeps take no time.
     """
     if not isinstance(workflow, Workflow):
-        raise TypeError(f"{workflow!r} is no workflow: declare it with @app.workflow")
+        raise TypeError(f"{workflow!r} is not a workflow: declare it with @app.workflow")
     if crash_at not in {"every step", ""}:
         raise ValueError(f'crash_at must be "every step" or empty, not {crash_at!r}')
     plain = _Trial(app, workflow, args, 0, before=False)
@@ -227,7 +229,7 @@ class _Trial(Cluster):
                     runner.wake()
                 elif waiting.path == path:
                     raise InvalidArgument(
-                        f"the run waits for the signal {waiting.signal!r}, and nobody sends it",
+                        f"the run waits for the signal {waiting.signals[0]!r}, and nobody sends it",
                         hint="run_workflow(..., signals=[(signal, value)]) does",
                     )
 

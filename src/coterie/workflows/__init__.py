@@ -1,7 +1,7 @@
-"""Workflows: functions that go on until they end, whichever node dies, and undo what they did if they fail.
+"""Workflows: functions that run to completion even if nodes die, and undo their steps if they fail.
 
-A run is an execution whose body runs again from its journal. The body only says what is to be done: steps,
-which are recorded, and sleeps.
+A run is an execution whose body is replayed from its journal. The body only says what to do: steps, which are
+recorded, and waits.
 """
 
 from typing import TYPE_CHECKING

@@ -9,7 +9,6 @@ from ..ports.store import Entry
 from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime
 from ..telemetry import Family, gauge
 from .keys import Keys
-from .records import RETENTION_S
 from .runner import Runner
 from .runs import Runs
 from .workflow import Workflow
@@ -33,7 +32,7 @@ class WorkflowBlock(Block):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return RETENTION_S if entry.key.startswith(Keys(app).all) else 0.0
+        return config.runs_s if entry.key.startswith(Keys(app).all) else 0.0
 
     async def open(self) -> None:
         workflows = self.runtime.app.declared(Workflow)
@@ -60,7 +59,7 @@ class WorkflowBlock(Block):
             await self._runner.drain(timeout_s)
 
     async def leave(self) -> None:
-        await self.close()  # Other nodes take over the runs as soon as this one is no member any more.
+        await self.close()  # Other nodes take over the runs as soon as this one has left the cluster.
 
     async def close(self) -> None:
         if self._runner is not None:

@@ -17,9 +17,9 @@ _STUBBORN = 100
 
 
 class Stuck(BaseException):
-    """The run cannot go on by itself. The message says why, and what to do.
+    """The run needs a person. The message says why, and what to do.
 
-    It is no `Exception`, so that a body that catches all errors does not go on either.
+    It is not an `Exception`, so a body that catches all errors cannot swallow it.
     """
 
 
@@ -36,7 +36,7 @@ class _NoHandles(Mapping[object, Any]):
     """What handles find in the body of a workflow: a read there could give another answer the next time."""
 
     def __getitem__(self, key: object) -> NoReturn:
-        raise Stuck(f"the body has used {key!r} directly, and nobody records what it gets: do it in a step")
+        raise Stuck(f"the body used {key!r} directly, which cannot be replayed: do it in a step")
 
     def __iter__(self) -> Iterator[object]:
         return iter(())
@@ -52,10 +52,10 @@ class PlayedBody:
         self.unsure: bool = unsure
         """Whether an earlier owner may have begun the first step that has no record."""
         self._coroutine: Any = coroutine
-        self._calls = calls
-        self._thrown: BaseException | None = None
+        self.calls: Body = calls
+        self._thrown: list[BaseException] = []
         self._context = copy_context()
-        self._context.run(CURRENT.set, Call(node, _NoHandles(), execution=self._calls))
+        self._context.run(CURRENT.set, Call(node, _NoHandles(), execution=self.calls))
 
     def resume(self, value: Any, error: BaseException | None) -> Awaited | Returned:
         """Give the body the result of what it awaits, and return what it awaits next.
@@ -66,29 +66,29 @@ class PlayedBody:
             if error is None:
                 call = self._context.run(self._coroutine.send, value)
             else:
-                self._thrown = error
+                self._thrown.append(error)
                 call = self._context.run(self._coroutine.throw, error)
         except StopIteration as stop:
-            if self._calls.pending:
-                forgotten = ", ".join(map(repr, self._calls.pending.values()))
-                raise Stuck(f"the body has called {forgotten} and not awaited it") from None
+            if self.calls.pending:
+                forgotten = ", ".join(map(repr, self.calls.pending.values()))
+                raise Stuck(f"the body called {forgotten} without awaiting it") from None
             return Returned(stop.value)
         except (Exception, Stuck, KeyboardInterrupt):
             raise
         except BaseException as left:  # Nobody has asked the node to end.
-            raise Stuck(f"the body has raised {type(left).__name__}: {left}") from left
+            raise Stuck(f"the body raised {type(left).__name__}: {left}") from left
         if not isinstance(call, Awaited):
             frame = self._coroutine.cr_frame
             raise Stuck(
                 f"the body awaits something at {frame.f_code.co_filename}:{frame.f_lineno} that cannot be "
-                "repeated when it runs again: do it in a step, and wait with `sleep` of coterie"
+                "replayed: do it in a step, or use coterie's own `sleep` and `gather`"
             )
         call.body.pending.pop(call.position, None)
         return call
 
     def is_failure_of_step(self, error: BaseException) -> bool:
-        """Return whether `error`, which has left the body, is the one that its last step has failed with."""
-        return error is self._thrown
+        """Return whether `error`, which the body raised, came from one of its steps."""
+        return any(error is thrown for thrown in self._thrown)
 
     def close(self) -> None:
         """End the body. Its `finally` blocks run, but cannot await anything."""

@@ -57,16 +57,16 @@ class WorkflowDeclarations(Declarations):
         encrypt: EncryptionKeys | None = None,
         queue: Queue | None = None,
     ) -> Any:
-        """Declare an `async def` function as a workflow: its runs go on until they end, whichever node dies.
+        """Declare an `async def` function as a workflow: its runs continue even if their node dies.
 
-        The body awaits nothing but `step`, `sleep`, `wait_for` and `gather`. It runs again from its journal
-        when another node goes on with it, so it must call the same steps each time.
+        The body may await only `step`, `sleep`, `wait_for` and `gather`. A node that takes over a run replays
+        the body from its journal, so the body must call the same steps each time.
 
-        A run stays with the `version` in which it began, and only nodes that declare it go on with it. So
-        declare a new version beside the old one. For a small change there are `patches`: see `patched`.
+        A run keeps the `version` that it started with, and only nodes that declare that version work on it.
+        So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
 
-        With `encrypt`, arguments, results, signals and queries are stored encrypted. With a `queue`, all runs
-        wait for a place there, unless they are started in another one.
+        With `encrypt`, arguments, results, signals and answers to queries are stored encrypted. `queue` is
+        the default queue of its runs.
         """
 
         def declare(function: Any) -> Workflow[..., Any]:
@@ -79,19 +79,19 @@ class WorkflowDeclarations(Declarations):
         return declare if function is None else declare(function)
 
     def signal(self, name: str, tp: type[R]) -> Signal[R]:
-        """Declare a signal: what the rest of the program can tell a run, as a value of type `tp`."""
+        """Declare a signal: a message of type `tp` that other code can send to a run."""
         return self.declare("signal", workflows.Signal(name, tp))
 
     def query(self, name: str, tp: type[R]) -> Query[R]:
-        """Declare a query: what a run shows of itself to everybody, as a value of type `tp`."""
+        """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""
         return self.declare("query", workflows.Query(name, tp))
 
     def queue(
         self, name: str, *, concurrency: int = 1000, per_key: int | None = None, per_s: float | None = None
     ) -> Queue:
-        """Declare a queue for runs of workflows, which has these limits in the whole cluster.
+        """Declare a queue for runs of workflows. Its limits apply to the whole cluster.
 
-        Up to `concurrency` of its runs go on at the same time, up to `per_key` of them with the same key, and
-        up to `per_s` begin in a second: `1 / 60` is one in a minute. `per_s` may begin at once.
+        At most `concurrency` runs are active at a time, and at most `per_key` of them share a key. At most
+        `per_s` start per second (`1 / 60` is one per minute), in bursts of up to `per_s`.
         """
         return self.declare("queue", workflows.Queue(name, concurrency, per_key, per_s))

@@ -1,28 +1,34 @@
-"""What there is to see of runs, what they have done, and new runs that begin with it."""
+"""Tools for operators: find runs, read their history, fork them, and terminate them."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import msgspec
 
-from ..errors import Conflict, InvalidArgument
+from ..errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
+from ..ports.wire import to_failure
+from ..resilience.stepping import within
 from ..runtime import Attempts, Record, read_all, read_record
 from .keys import path_in_index
+from .ownership import OwnedRun
+from .player import Lost
 from .records import (
+    FOREVER_S,
     UNDO,
+    Cause,
     Head,
     Status,
     encode,
     past_records,
     path_of,
+    read_answers,
     read_detail,
     read_head,
     read_past,
-    read_said,
 )
 from .runs import Runs
 
@@ -34,9 +40,11 @@ __all__ = [
     "queries_of",
     "read_run",
     "runs_in_pages",
+    "terminate",
 ]
 
 _PAGE = 500
+_TERMINATE_S = 60.0
 _MOST_COPIED = 40
 """How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB."""
 
@@ -142,14 +150,14 @@ async def _past_of(runs: Runs, head: Head) -> list[tuple[str, Record]]:
 
 
 async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
-    """Return what a run shows of itself, by query."""
-    entry = await runs.store.get(runs.keys.said(path))
-    said = {} if entry is None else read_said(entry.value)
-    return {name: await runs.payloads(path).read(value) for name, value in said.items()}
+    """Return a run's answers to queries, by name."""
+    entry = await runs.store.get(runs.keys.answers(path))
+    answers = {} if entry is None else read_answers(entry.value)
+    return {name: await runs.payloads(path).read(value) for name, value in answers.items()}
 
 
 async def last_step_at(runs: Runs, head: Head) -> float:
-    """Return when a run that is under way has ended its last step, or when it began."""
+    """Return when a run that is in progress has ended its last step, or when it began."""
     last = max(head.began, head.created)  # A fork has begun before it was created.
     async for entries in _pages(runs.store, runs.keys.journal(head.path, head.turn)):
         details = (read_record(entry.value).detail for entry in entries)
@@ -176,7 +184,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     before = [(position, record) for position, record in records.items() if position[:6] < found[0]]
     if undone := [record.name for position, record in before if position.endswith(UNDO)]:
         raise Conflict(
-            f"the run {path} has gone back before {step!r}: {undone[0]}", hint="retry it from the beginning"
+            f"the run {path} has undone a step before {step!r}: {undone[0]}",
+            hint="retry it from the beginning",
         )
     new_id = id_ or runs.entropy.identifier()
     to = path_of(head.workflow, new_id)
@@ -200,7 +209,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     try:
         version = await runs.store.commit(runs.keys.change(None, ABSENT, new))
     except Conflict:
-        raise Conflict(f"there is a run {to} already", hint="give the new one another id") from None
+        raise Conflict(f"the run {to} already exists", hint="give the new one another id") from None
     prefix = runs.keys.journal(to, 0)
     puts = []
     for position, record in before:
@@ -212,3 +221,36 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         await runs.store.commit(Commit(tuple(puts[first : first + _MOST_COPIED]), (), unchanged))
     await runs.resume(to)
     return to
+
+
+async def terminate(runs: Runs, path: str) -> bool:
+    """End a run without undoing anything, and return False if it had already ended. Needs no node."""
+    return await within(
+        _terminate(runs, path),
+        asyncio.get_running_loop().time() + _TERMINATE_S,
+        lambda: DeadlineExceeded(f"the run {path} was not terminated in time", hint="try again"),
+    )
+
+
+async def _terminate(runs: Runs, path: str) -> bool:
+    cause = Cause.of(to_failure(Cancelled(f"the run {path} was terminated")))
+    async for _ in Attempts(runs.entropy):
+        head, version = await runs.find(path)
+        if head.has_ended:
+            return False
+        run = OwnedRun(runs, head, version, adopted=True)
+        # First fence the owner and keep other nodes away, so that the journal stops growing.
+        frozen = msgspec.structs.replace(
+            head.released(runs.clock.time() + FOREVER_S),
+            ready=False,
+            queued=False,
+            error="is being terminated; if this lasts, terminate it again",
+        )
+        with suppress(Lost):
+            if await run.replace(frozen, Commit()):
+                await run.load_answers()
+                await run.end(
+                    status=Status.CANCELLED, cause=cause, error="was terminated without being undone"
+                )
+                return True
+    raise Conflict(f"the run {path} changed during each attempt to terminate it")

@@ -4,7 +4,8 @@ Each run has a head. An index entry says where the run is:
 
     own/<member>/<run>   a node is working on it
     queue/<name>/<rank>/<key>/<time>/<run>   it waits for a place in a queue; the lowest rank goes first
-    due/<time>/<run>     it waits for that time, or for a node to take it
+    due/<time>/<run>     it waits for that time
+    due/-<time>/<run>    it has been ready since that time, and waits for a node
     parked/<run>         it waits for a person
     ended/<status>/<time>/<run>   it has ended; the latest one comes first
 
@@ -32,7 +33,8 @@ def joined(*commits: Commit) -> Commit:
     return Commit(
         tuple(put for commit in commits for put in commit.puts),
         tuple(key for commit in commits for key in commit.deletes),
-        tuple(check for commit in commits for check in commit.checks),
+        tuple(dict.fromkeys(check for commit in commits for check in commit.checks)),
+        tuple(fence for commit in commits for fence in commit.fences),
     )
 
 
@@ -53,9 +55,9 @@ class Keys:
         """Return the key of a head. It ends with a slash, so that it is not the beginning of another."""
         return f"{self.runs}{path}/"
 
-    def said(self, path: str) -> str:
-        """Return the key of what a run says of itself. Who watches its head sees this as well."""
-        return f"{self.runs}{path}/said"
+    def answers(self, path: str) -> str:
+        """Return the key of a run's answers to queries. A watch of the head covers it too."""
+        return f"{self.runs}{path}/answers"
 
     def journal(self, path: str, turn: int) -> str:
         """Return what the keys of the journal of a turn begin with."""
@@ -109,15 +111,20 @@ class Keys:
         if head.status is Status.PARKED:
             return f"{self.parked}{path}"
         if head.status is Status.DUE:
-            place = f"{self.queue(head.queue)}{HIGHEST - head.priority:02}/{quoted(head.key)}/"
-            return f"{place if head.queued else self.due}{head.due:017.6f}/{path}"
+            prefix = (
+                f"{self.due}-" if head.ready else self.due
+            )  # A negative time sorts first, and has passed.
+            if head.queued:
+                prefix = f"{self.queue(head.queue)}{HIGHEST - head.priority:02}/{quoted(head.key)}/"
+            return f"{prefix}{head.due:017.6f}/{path}"
         return f"{self.ended(head.status)}{LATEST - head.ended:017.6f}/{path}"
 
     def _indexes(self, head: Head) -> list[str]:
         """Return all keys that a run has beside its head."""
-        path = head.path
-        attributes = [self.attribute(name, value) + path for name, value in head.attributes.items()]
-        return [self.index(head), *([head.place] if head.place else ()), *attributes]
+        indexes = [self.index(head), head.place] if head.place else [self.index(head)]
+        for name, value in head.attributes.items():
+            indexes.append(self.attribute(name, value) + head.path)
+        return indexes
 
     def change(self, before: Head | None, version: int, after: Head, *, lease: int = 0) -> Commit:
         """Return the commit that replaces a head, if it still has this version, and all its indexes."""
@@ -127,5 +134,5 @@ class Keys:
         checks = [Check(key, version)]
         if after.place and after.place not in old:
             checks.append(Check(after.place, ABSENT))
-        puts = (Put(key, encode(after), lease), *(Put(each, b"", lease) for each in new if each not in kept))
-        return Commit(puts, tuple(each for each in old if each not in new), tuple(checks))
+        puts = (Put(key, encode(after), lease), *[Put(each, b"", lease) for each in new if each not in kept])
+        return Commit(puts, tuple(each for each in old if each not in new) if old else (), tuple(checks))

@@ -1,4 +1,4 @@
-"""What a program can say about a run when it starts it."""
+"""The options for starting a run."""
 
 from __future__ import annotations
 
@@ -36,8 +36,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         at, queue = self.at, self.queue
         if not _is_time(self.after_s) or (self.after_s and at is not None):
             raise InvalidArgument(
-                f"after_s must be a time from 0 s on, and stand without at, not {self.after_s!r}"
+                f"after_s must be 0 or more seconds, and cannot be combined with at; got {self.after_s!r}"
             )
+        _check_type("at", at, datetime, "at=datetime.fromtimestamp(seconds, UTC)")
+        _check_type("queue", queue, Queue, 'declare it with mails = app.queue("mails"), and pass queue=mails')
         if at is not None and at.tzinfo is None:
             raise InvalidArgument(f"the time {at} has no time zone", hint="datetime.now(UTC) has one")
         if type(self.priority) is not int or not -HIGHEST <= self.priority <= HIGHEST:
@@ -46,7 +48,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
                 hint="the higher one goes first",
             )
         if queue is None and (self.key or self.priority):
-            raise InvalidArgument("key and priority only have a meaning in a queue", hint="say queue=... too")
+            raise InvalidArgument("key and priority need a queue", hint="add queue=...")
         if self.key or type(self.key) is not str:
             _check_text("the key of a run", self.key)
         if queue is not None and queue.per_key is not None and not self.key:
@@ -61,16 +63,16 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         wait_s, longest_s = self.debounce_s, self.longest_s
         if not _is_time(wait_s) or not longest_s >= wait_s:
             raise InvalidArgument(
-                f"debounce_s must be a time from 0 s on, and longest_s no shorter, "
+                f"debounce_s must be 0 or more seconds, and longest_s no shorter, "
                 f"not {wait_s!r} and {longest_s!r}"
             )
         if wait_s and (not self.id or self.after_s or self.at is not None):
             raise InvalidArgument(
-                "debounce_s needs an id, and stands without after_s and at",
+                "debounce_s needs an id, and cannot be combined with after_s or at",
                 hint="start(page, id=page, debounce_s=5)",
             )
         if longest_s != math.inf and not wait_s:
-            raise InvalidArgument("longest_s says how long debounce_s may put a run off: say debounce_s too")
+            raise InvalidArgument("longest_s limits how long debounce_s may delay a run: add debounce_s")
 
     def due(self, now: float) -> float:
         """Return when the run may begin, in seconds since 1970."""
@@ -84,8 +86,8 @@ OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__)
 """Their names. No parameter of a workflow can have one of them."""
 
 
-def _is_time(seconds: float) -> bool:
-    return 0 <= seconds < math.inf
+def _is_time(seconds: object) -> bool:
+    return isinstance(seconds, int | float) and 0 <= seconds < math.inf
 
 
 def _check_attributes(attributes: Any) -> None:
@@ -95,7 +97,7 @@ def _check_attributes(attributes: Any) -> None:
     for name, value in attributes.items():
         if not (type(name) is str and name.isidentifier() and type(value) is str):
             raise InvalidArgument(
-                f"an attribute of a run is a plain name and a text, not {name!r:.40} and {value!r:.40}"
+                f"an attribute of a run is an identifier with a str, not {name!r:.40} and {value!r:.40}"
             )
         _check_text(f"the attribute {name}", value)
 
@@ -103,3 +105,8 @@ def _check_attributes(attributes: Any) -> None:
 def _check_text(what: str, value: Any) -> None:
     if type(value) is not str or not value.isprintable() or not 0 < len(value.encode()) <= _LONGEST_NAME:
         raise InvalidArgument(f"{what} must have 1 to {_LONGEST_NAME} printable bytes, not {value!r:.60}")
+
+
+def _check_type(name: str, value: object, expected: type, hint: str) -> None:
+    if value is not None and not isinstance(value, expected):
+        raise InvalidArgument(f"{name} must be a {expected.__name__}, not {value!r:.60}", hint=hint)

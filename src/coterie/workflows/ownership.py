@@ -1,15 +1,14 @@
-"""The head and the journal of a run, as the node that owns it reads and writes them.
+"""The head and the journal of a run, as its owner reads and writes them.
 
-Every write of a run demands that the head of the run is unchanged. So a node that was replaced, or whose run
-was cancelled, writes nothing more. A write whose answer is lost is sent again until the Store says what came
-of it.
+Every write checks that the head is unchanged. So a node that was replaced, or whose run was cancelled, cannot
+write any more. A write whose answer is lost is sent again until its outcome is known.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,13 +19,14 @@ from ..errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Ove
 from ..ports.store import Check, Commit, Fence, Put, Store, version_of
 from ..runtime import Journal, Record
 from .body import Stuck
-from .payloads import Payloads, pieces_of
+from .keys import joined
+from .payloads import MOST_BYTES, Payloads, pieces_of
 from .player import Lost
-from .records import Head, encode, past_records, read_said
+from .records import Head, encode, past_records, read_answers
 
 if TYPE_CHECKING:
     from .keys import Keys
-    from .runner import Runner
+    from .runs import Runs
 
 __all__ = ["SILENT", "OwnedRun", "delete", "is_cancelled", "stale_pieces"]
 
@@ -34,9 +34,9 @@ _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
 SILENT = (DeadlineExceeded, Overloaded, Unavailable)
-"""The errors that say that there is no answer now."""
+"""The errors that mean "no answer for now"."""
 _MANY_RECORDS = 10_000
-"""So many records take a second or so to read when another node goes on with the run."""
+"""A node that takes over a run needs about a second to read this many records."""
 _MOST_DELETED = 60
 """How many keys one commit deletes."""
 
@@ -48,40 +48,44 @@ async def _no_lease() -> int:
 class OwnedRun:
     """A run, for the node that owns it. `adopted` says that another node may have worked on it before."""
 
-    def __init__(self, node: Runner, head: Head, version: int, *, adopted: bool) -> None:
-        self.node: Runner = node
-        self.head: Head = head
-        """As it was written last."""
-        self.version: int = version
-        """That of the head."""
-        self._unchanged = (Check(node.keys.head(head.path), version),)
-        self.payloads: Payloads = node.payloads(head.path)
+    fences: tuple[Fence, ...] = ()
+
+    def __init__(self, node: Runs, head: Head, version: int, *, adopted: bool) -> None:
+        self.node: Runs = node
+        self.path: str = head.path
+        self.payloads: Payloads = node.payloads(self.path)
         self.payloads.has_pieces = adopted
-        self.said: Mapping[str, bytes] = {}
-        """What the run says of itself, by query."""
-        self._head_key = node.keys.head(head.path)
-        self._told: Mapping[str, bytes] = {}
-        self._telling = asyncio.Lock()
+        self.answers: dict[str, bytes] = {}
+        """The run's answers to queries, by name."""
+        self._head_key = node.keys.head(self.path)
+        self._stored_answers: Mapping[str, bytes] = {}
+        self._storing_answers = asyncio.Lock()
+        self._wrote(head, version)
         self.journal: Journal = self._open_journal(new=not adopted)
 
+    def _wrote(self, head: Head, version: int) -> None:
+        self.head: Head = head
+        self.version: int = version
+        self.payloads.checks = (Check(self._head_key, version),)
+
     def _open_journal(self, *, new: bool) -> Journal:
-        prefix = self.node.keys.journal(self.head.path, self.head.turn)
+        prefix = self.node.keys.journal(self.path, self.head.turn)
         return Journal(self.node.store, prefix, owner=self, lease=_no_lease, new=new, payloads=self.payloads)
 
     @property
     def checks(self) -> tuple[Check, ...]:
         """The check that all writes of the run must pass: its head is unchanged."""
-        return self._unchanged
-
-    @property
-    def fences(self) -> tuple[Fence, ...]:
-        """None: the check is enough."""
-        return ()
+        return self.payloads.checks
 
     async def read(self) -> Mapping[str, tuple[Record, int]]:
         """Return the records of the run with their versions, by key."""
         known = self.journal.records
         return await self.answer(self.journal.read) if known is None else known
+
+    async def history(self) -> list[tuple[str, Record]]:
+        """Return the records of the body's calls and their undos, with their positions, in order."""
+        skip = len(self.journal.prefix)
+        return past_records({key[skip:]: record for key, (record, _) in (await self.read()).items()})
 
     async def put(self, key: str, record: Record) -> Put:
         """Return the write of a record; raise `Stuck` if its result cannot be stored."""
@@ -90,111 +94,117 @@ class OwnedRun:
         except InvalidArgument as error:
             raise Stuck(f"the result of the step {record.name!r} cannot be stored: {error}") from error
 
-    async def write(self, key: str, record: Record) -> Record:
-        """Record a step, and return what is recorded: an earlier attempt may have been first."""
-        put = await self.put(key, record)
-        if await self.commit(Commit((put,), (), self.journal.conditions(key).checks)) is not None:
-            self.journal.add(key, record)
-            if len(self.journal.keys) == _MANY_RECORDS:
-                _log.warning(
-                    "the run %s has %d records: it would go on faster elsewhere if it called continue_as_new",
-                    self.head.path,
-                    _MANY_RECORDS,
-                )
-            return record
-        self.journal.forget()
-        found = (await self.read()).get(key)
-        if found is None:
+    async def write(self, key: str, record: Record) -> None:
+        """Write a record that no transaction competes for; raise `Lost` if this node is not the owner."""
+        journal = self.journal
+        put = (
+            Put(key, encode(record)) if self.payloads.is_plain(record.result) else await self.put(key, record)
+        )
+        journal.keys.add(key)
+        if await self.commit(Commit((put,), (), self.checks)) is None:
             raise Lost
-        return found[0]
+        journal.add(key, record)
+        if len(journal.keys) == _MANY_RECORDS:
+            _log.warning(
+                "the run %s has %d records: continue_as_new would speed up its recovery",
+                self.path,
+                _MANY_RECORDS,
+            )
 
-    async def tell(self) -> None:
-        """Store what the run says of itself, if that has changed."""
-        async with self._telling:
-            said = dict(self.said)
-            if said != self._told:
-                put = Put(self.node.keys.said(self.head.path), self._sealed(said))
-                if await self.commit(Commit((put,), (), self.checks)) is None:
+    async def store_answers(self) -> None:
+        """Store the run's answers to queries, if they have changed."""
+        async with self._storing_answers:
+            answers = dict(self.answers)
+            if answers != self._stored_answers:
+                if await self.commit(Commit((self._put_answers(),), (), self.checks)) is None:
                     raise Lost
-                self._told = said
+                self._stored_answers = answers
 
-    async def _read_said(self) -> Mapping[str, bytes]:
-        entry = await self.node.store.get(self.node.keys.said(self.head.path))
-        said = {} if entry is None else read_said(entry.value)
-        return {name: self.payloads.open(value) for name, value in said.items()}
+    async def load_answers(self) -> None:
+        """Read the stored answers: a replay cannot rebuild those of steps and of earlier turns."""
+        entry = await self.answer(partial(self.node.store.get, self.node.keys.answers(self.path)))
+        if entry is not None:
+            self.answers = {
+                name: self.payloads.open(kept) for name, kept in read_answers(entry.value).items()
+            }
 
-    def _sealed(self, said: Mapping[str, bytes]) -> bytes:
-        return encode({name: self.payloads.seal(value) for name, value in said.items()})
+    def _put_answers(self, lease: int = 0) -> Put:
+        sealed = {name: self.payloads.seal(value) for name, value in self.answers.items()}
+        return Put(self.node.keys.answers(self.path), encode(sealed), lease)
 
     async def move(self, *extra: Put, **changes: Any) -> None:
-        """Replace the head and its index, and write `extra`; raise `Lost` if another was first."""
-        head = msgspec.structs.replace(self.head, **changes)
-        commit = self.node.keys.change(self.head, self.version, head)
-        await self._replace(head, msgspec.structs.replace(commit, puts=(*commit.puts, *extra)))
-
-    async def _replace(self, head: Head, commit: Commit) -> None:
-        """Make a commit that writes `head`; raise `Lost` if somebody else was first."""
-        version = await self.commit(commit)
-        if version is None:
+        """Change fields of the head and write `extra`; raise `Lost` if this node is not the owner."""
+        if not await self.replace(msgspec.structs.replace(self.head, **changes), Commit(extra)):
             raise Lost
-        self.head, self.version = head, version
-        self._unchanged = (Check(self._head_key, version),)
 
-    async def begin_anew(self, **changes: Any) -> None:
-        """Begin the next turn, with an empty journal."""
-        node, old = self.node, sorted(self.journal.keys)
-        began = node.clock.time()
+    async def replace(self, head: Head, extra: Commit) -> bool:
+        """Replace the head in one commit with `extra`; return False if a check fails."""
+        version = await self.commit(joined(self.node.keys.change(self.head, self.version, head), extra))
+        if version is not None:
+            self._wrote(head, version)
+        return version is not None
+
+    async def next_turn(self, **changes: Any) -> None:
+        """Start the next turn, with an empty journal."""
+        old, began = sorted(self.journal.keys), self.node.clock.time()
         await self.move(turn=self.head.turn + 1, began=began, pivot="", takeovers=0, recorded=0, **changes)
         self.journal = self._open_journal(new=True)
-        if self.payloads.has_pieces:
-            old += await self.answer(
-                partial(stale_pieces, node.store, node.keys, self.head.path, self.head.arguments)
-            )
-        await self.answer(partial(delete, node.store, old))
+        await self.delete([*old, *await self._stale_pieces(self.head.arguments)])
 
     async def end(self, **changes: Any) -> None:
-        """Write down how the run has ended, and delete its journal."""
-        node, head, prefix = self.node, self.head, self.journal.prefix
-        records = {key[len(prefix) :]: record for key, (record, _) in (await self.read()).items()}
-        past = encode(past_records(records))
+        """Record how the run has ended, and replace its journal with one entry that expires."""
+        node, head, records = self.node, self.head, await self.history()
+        # A huge history must not keep the run from ending.
+        while len(past := encode(records)) > MOST_BYTES // 2:
+            del records[len(records) // 2 :]
         ended = msgspec.structs.replace(head, ended=node.clock.time(), place="", **changes)
         stale = [head.place] if head.place else []
         if node.signals:
-            stale.append(node.keys.mail(head.path))
+            stale.append(node.keys.mail(self.path))
         stale += sorted(self.journal.keys)
-        deletes: tuple[str, ...] = ()
         while True:
-            lease = await self.answer(node.retention.lease)
             try:
-                after, puts = await self.answer(partial(self._kept, ended, past, lease))
-                pieces: list[str] = []
-                if self.payloads.has_pieces:  # A step may have returned the value that is the result now.
-                    kept = (after.arguments, after.result, puts[0].value)
-                    pieces = await self.answer(partial(stale_pieces, node.store, node.keys, head.path, *kept))
-                # The index comes last: as long as it is there, another node would finish this.
+                after, puts = await self.answer(partial(self._retained, ended, past))
+                pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
+                # The index goes last: while it exists, another node would finish the deletion.
                 deletes = (*stale, *pieces, node.keys.index(head))
-                commit = node.keys.change(None, self.version, after, lease=lease)
-                commit = msgspec.structs.replace(
-                    commit, puts=(*commit.puts, *puts), deletes=deletes[:_MOST_DELETED]
+                ending = node.keys.change(None, self.version, after, lease=puts[0].lease)
+                version = await self.commit(
+                    Commit((*ending.puts, *puts), deletes[:_MOST_DELETED], ending.checks)
                 )
-                await self._replace(after, commit)
-                break
             except LeaseLost:
                 node.retention.forget()
             except InvalidArgument as error:
                 raise Stuck(f"the result of the run cannot be stored: {error}") from error
-        await self.answer(partial(delete, node.store, deletes[_MOST_DELETED:]))
+            else:
+                if version is None:
+                    raise Lost
+                self._wrote(after, version)
+                if len(deletes) > _MOST_DELETED:
+                    await self.delete(deletes[_MOST_DELETED:])
+                return
 
-    async def _kept(self, head: Head, past: bytes, lease: int) -> tuple[Head, list[Put]]:
-        """Return the head of a run that has ended, and what else is kept of it."""
-        keys, keep, arguments = self.node.keys, self.payloads.keep, head.arguments
-        puts = [Put(keys.past(head.path), await keep(past, lease), lease)]
-        if self.said:
-            puts.append(Put(keys.said(head.path), self._sealed(self.said), lease))
+    async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
+        """Return the head of an ended run as it is stored, and the other entries that expire with it."""
+        keep, arguments, lease = self.payloads.keep, head.arguments, await self.node.retention.lease()
+        puts = [Put(self.node.keys.past(self.path), await keep(past, lease), lease)]
+        if self.answers:
+            puts.append(self._put_answers(lease))
         if pieces_of(arguments):
             arguments = await keep(await self.payloads.read(arguments), lease)
-        result = await keep(head.result, lease)
-        return msgspec.structs.replace(head, arguments=arguments, result=result), puts
+        return msgspec.structs.replace(head, arguments=arguments, result=await keep(head.result, lease)), puts
+
+    async def _stale_pieces(self, *kept: bytes) -> list[str]:
+        if not self.payloads.has_pieces:
+            return []
+        return await self.answer(partial(stale_pieces, self.node.store, self.node.keys, self.path, *kept))
+
+    async def delete(self, keys: Sequence[str]) -> None:
+        """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
+        try:
+            await self.answer(partial(delete, self.node.store, keys, self.checks))
+        except Conflict:
+            raise Lost from None
 
     async def check_owned(self) -> None:
         """Raise `Lost` if this node does not own the run any more."""
@@ -208,16 +218,19 @@ class OwnedRun:
         except (asyncio.CancelledError, Conflict, *SILENT):
             if is_cancelled():
                 raise
-        put = commit.puts[0]
+        return await self.answer(partial(self._commit_again, commit))
 
-        async def attempt() -> int | None:
-            try:
-                return await self.node.store.commit(commit)
-            except Conflict:  # Perhaps with an earlier attempt, whose answer was lost.
-                entry = await self.node.store.get(put.key)
-                return entry.version if entry is not None and entry.value == put.value else None
-
-        return await self.answer(attempt)
+    async def _commit_again(self, commit: Commit) -> int | None:
+        try:
+            return await self.node.store.commit(commit)
+        except Conflict:  # Perhaps with an earlier attempt whose answer was lost.
+            put = commit.puts[0]
+            entry = await self.node.store.get(put.key)
+            if entry is None or entry.value != put.value:
+                return None
+        if put.key != self._head_key:
+            await self.check_owned()
+        return entry.version
 
     async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Return what the Store answers to `ask`. While it does not answer, the run waits."""
@@ -252,8 +265,7 @@ async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> lis
     return [key for key in found if not needed or not key.startswith(needed)]
 
 
-async def delete(store: Store, keys: Iterable[str]) -> None:
-    """Delete entries, in their order."""
-    each: Sequence[str] = tuple(keys)
-    for first in range(0, len(each), _MOST_DELETED):
-        await store.commit(Commit((), tuple(each[first : first + _MOST_DELETED])))
+async def delete(store: Store, keys: Sequence[str], checks: tuple[Check, ...]) -> None:
+    """Delete entries in order, for as long as `checks` hold."""
+    for first in range(0, len(keys), _MOST_DELETED):
+        await store.commit(Commit((), tuple(keys[first : first + _MOST_DELETED]), checks))

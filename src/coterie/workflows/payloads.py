@@ -13,7 +13,7 @@ import msgspec
 from ..codec import record_decoder
 from ..errors import CorruptData, TooLarge
 from ..ports import Entropy, Store
-from ..ports.store import Commit, Put
+from ..ports.store import Check, Commit, Put
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
@@ -79,8 +79,14 @@ class Payloads(Seals):
         self._store = store
         self._secret = entropy.secret
         self._prefix = keys.pieces(path)
+        self.checks: tuple[Check, ...] = ()
+        """The fence for writes of pieces."""
         self.has_pieces: bool = False
         """Whether a value was kept in pieces."""
+
+    def is_plain(self, value: bytes) -> bool:
+        """Return whether a value is stored as it is, so that there is no need to call `keep`."""
+        return self._encryption is None and len(value) <= INLINE_BYTES
 
     async def keep(self, value: bytes, lease: int = 0) -> bytes:
         """Return what to keep of a value; write its pieces, if it is large. `TooLarge` above 64 MiB."""
@@ -98,7 +104,7 @@ class Payloads(Seals):
         starts = range(0, len(kept), size)
         for number, start in enumerate(starts):
             put = Put(f"{prefix}{number:06}", kept[start : start + size], lease)
-            await self._store.commit(Commit((put,)))
+            await self._store.commit(Commit((put,), (), self.checks))
         return _PIECES + msgspec.msgpack.encode(_Pieces(prefix, len(starts)))
 
     async def read(self, kept: bytes) -> bytes:

@@ -1,17 +1,18 @@
-"""`Player`: runs the body of a workflow from its journal, and finds out whether the two fit together."""
+"""`Player`: replays the body of a workflow from its journal, and checks that the two match."""
 
 from __future__ import annotations
 
 import asyncio
-from functools import partial
-from typing import Any, Protocol
+from collections.abc import Iterable
+from typing import Any, NoReturn, Protocol
 
 from ..codec import Codec
 from ..errors import InvalidArgument, Outcome
 from ..ports.wire import Failure
-from ..runtime import Record, SelfRecording
+from ..runtime import Record
 from .body import PlayedBody, Returned, Stuck
-from .records import Detail, number_of, read_detail
+from .payloads import Seals
+from .records import UNDO, Head, number_of, read_detail
 from .steps import ContinueCall, Coro, GatherCall, SleepCall, StepCall, WaitCall
 
 __all__ = [
@@ -21,8 +22,6 @@ __all__ = [
     "Left",
     "Lost",
     "Player",
-    "is_transaction",
-    "may_have_happened",
 ]
 
 
@@ -35,7 +34,7 @@ class Lost(Exception):
 
 
 class Left(Exception):
-    """The run goes on later, or on another node."""
+    """The run continues later, or on another node."""
 
 
 class JournalOver(Exception):
@@ -43,7 +42,7 @@ class JournalOver(Exception):
 
 
 class Continued(Exception):
-    """The run begins anew."""
+    """The body has called `continue_as_new`."""
 
     def __init__(self, call: ContinueCall) -> None:
         super().__init__()
@@ -59,39 +58,56 @@ class Errors(Protocol):
 
 
 class Player:
-    """Gives a body the recorded results of its calls. A subclass does what has no record yet."""
+    """Feeds a body the recorded results of its calls. A subclass executes the calls without a record.
 
-    def __init__(self, node: str, errors: Errors) -> None:
+    If `undoing`, the replay only serves to find the steps to undo, and stops where the journal ends.
+    """
+
+    def __init__(self, node: str, errors: Errors, head: Head, seals: Seals, *, undoing: bool = False) -> None:
+        self.head: Head = head
         self.done: list[StepCall] = []
-        """The steps to undo, as far as the body has come."""
+        """The steps to undo so far."""
+        self.past_pivot: bool = False
+        """Whether a pivot has succeeded."""
         self.gathers: int = 0
-        """How many are under way: then other branches may be at work while one waits."""
+        """How many calls of `gather` are in progress."""
+        self.branches: int = 1
+        """How many branches of the body are running side by side."""
+        self.halted: bool = False
+        """Whether a branch has found that the run cannot continue here."""
         self._node = node
         self._errors = errors
+        self._seals = seals
+        self._undoing = undoing
+        self._unplayed: dict[str, Record] = {}
 
-    @property
-    def only_plays(self) -> bool:
-        """Whether nothing new is to be done."""
-        return True
+    def load(self, records: Iterable[tuple[str, Record]]) -> None:
+        """Set the records to replay, with their positions."""
+        self._unplayed = {position: record for position, record in records if not position.endswith(UNDO)}
 
-    async def find(self, position: str) -> Record | None:
-        """Return the record of the call at a position."""
+    def act(
+        self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
+    ) -> Coro[Record]:
+        """Execute a call and return its record. A sleep that already has a record may not be over yet."""
         raise NotImplementedError
 
-    async def act(
-        self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
-    ) -> Record:
-        """Do what a call asks for, and return its record. A sleep that has a record may not be over yet."""
-        if record is None:
-            raise JournalOver
-        return record
-
     async def interrupted(self, call: StepCall) -> None:
-        """Note that a step has no record, and is not to be done any more."""
+        """Clean up after a step that may have started, and will not finish."""
 
-    def is_same(self, detail: Detail, call: StepCall) -> bool:
-        """Return whether a step had the arguments that it has now."""
-        return detail.arguments == call.digest
+    def check_replayed(self) -> None:
+        """Raise `Stuck` if the body has skipped a recorded step: nothing could ever undo that step."""
+        if self._unplayed:
+            position = min(self._unplayed)
+            name = self._unplayed[position].name
+            raise self._diverged(
+                f"step {number_of(position)}, {name!r}, is recorded, but the body skips it now"
+            )
+
+    def _diverged(self, how: str) -> Stuck:
+        return Stuck(
+            f"{how}. If the code of {self.head.title} has changed, restore it and declare the new code with "
+            f"version={self.head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
+        )
 
     async def drive(self, body: PlayedBody) -> Any:
         """Do what the body awaits until it returns; return its result, or raise what leaves it."""
@@ -104,61 +120,93 @@ class Player:
             try:
                 call = body.resume(value, error)
             except Stuck:
-                if not self.only_plays:
+                if not self._undoing:
                     raise
                 raise JournalOver from None
             finally:
                 _enter_task(loop, task)
-            value = error = None
-            if isinstance(call, Returned):
-                return call.value
-            if isinstance(call, GatherCall):
-                value, error = await self._gather(call, unsure=body.unsure)
+            if not isinstance(call, StepCall):
+                if isinstance(call, Returned):
+                    return call.value
+                if isinstance(call, ContinueCall):
+                    raise JournalOver if self._undoing else Continued(call)
+                if isinstance(call, GatherCall):
+                    value, error = await self._gather(call, body)
+                    continue
+            record = self._unplayed.pop(call.position, None)
+            if record is not None:
+                self._check_same(call, record)
+                if isinstance(call, SleepCall):
+                    await self.act(call, record, unsure=body.unsure)
+            elif self._undoing:
+                await self.stop_at(call)
+            else:
+                record = await self.act(call, None, unsure=body.unsure)
                 body.unsure = False
-                continue
-            if isinstance(call, ContinueCall):
-                raise JournalOver if self.only_plays else Continued(call)
-            record = await self._recorded(call)
-            if record is None or isinstance(call, SleepCall):
-                is_new = record is None
-                record = await self.act(call, record, unsure=body.unsure)
-                body.unsure = body.unsure and not is_new
             value, error = self._result(call, record)
+
+    async def stop_at(self, call: StepCall | SleepCall | WaitCall) -> NoReturn:
+        """End the replay at a call without a record. A step that may have had an effect must be undone."""
+        if isinstance(call, StepCall) and not self.head.idle:
+            await self.interrupted(call)
+            if call.undo and not call.is_transaction:
+                self.done.append(call)
+        raise JournalOver
 
     def _result(self, call: StepCall | SleepCall | WaitCall, record: Record) -> tuple[Any, Exception | None]:
         """Return what the body gets from a call, given its record: always the same, whenever it runs."""
         detail = read_detail(record.detail)
         call.body.now = detail.at
-        if isinstance(call, SleepCall):
-            call.body.now += call.seconds
-            return None, None
-        if isinstance(call, WaitCall):
+        if not isinstance(call, StepCall):
+            if isinstance(call, SleepCall):
+                call.body.now += call.seconds
+                return None, None
             return (_decoded(call, call.signal.codec, record) if record.result else None), None
         cause = detail.cause
-        happened = cause is None or may_have_happened(call, cause.outcome)
+        happened = cause is None or (cause.outcome is Outcome.UNKNOWN and not call.is_transaction)
         if call.undo is not None and happened and not detail.copied:
             self.done.append(call)
-        if cause is None:
-            return _decoded(call, call.result, record), None
-        return None, self._errors.from_failure(cause.failure)
+        if cause is not None:
+            return None, self._errors.from_failure(cause.failure)
+        if call.pivot and not detail.copied:
+            self.past_pivot = True
+        return _decoded(call, call.result, record), None
 
-    async def _gather(self, call: GatherCall, *, unsure: bool) -> tuple[Any, Exception | None]:
-        """Let branches run side by side, and wait for all of them; return their results, or an error."""
-        numbers = [call.body.branch(call.position, index) for index in range(len(call.branches))]
-        branches = map(partial(self._branch, unsure=unsure), call.branches, numbers)
+    async def _gather(self, call: GatherCall, parent: PlayedBody) -> tuple[Any, Exception | None]:
+        """Run branches side by side and wait for all of them; return their results, or the first error."""
+        bodies = [
+            PlayedBody(self._node, coroutine, call.body.branch(call.position, index), unsure=parent.unsure)
+            for index, coroutine in enumerate(call.branches)
+        ]
+        extra = max(0, len(bodies) - 1)  # The branch that ends last hands back to the parent.
+
+        async def branch(body: PlayedBody) -> Any:
+            nonlocal extra
+            try:
+                return await self._branch(body)
+            except (Lost, Stuck):
+                self.halted = True
+                raise
+            finally:
+                if extra:
+                    extra -= 1
+                    self.branches -= 1
+
+        self.branches += extra
         self.gathers += 1
-        results = await asyncio.gather(*branches, return_exceptions=True)
+        results = await asyncio.gather(*map(branch, bodies), return_exceptions=True)
         self.gathers -= 1
         for kind in (asyncio.CancelledError, Lost, Stuck, Left, JournalOver):
             for result in results:
                 if isinstance(result, kind):
                     raise result
-        call.body.now = max((each.now for each in numbers), default=call.body.now)
+        # If the whole gather was only replayed, an earlier owner may have started the step after it.
+        parent.unsure = parent.unsure and all(body.unsure for body in bodies)
+        call.body.now = max((body.calls.now for body in bodies), default=call.body.now)
         failed = next((result for result in results if isinstance(result, Exception)), None)
         return call.result(results), failed
 
-    async def _branch(self, coroutine: Coro[Any], calls: Any, *, unsure: bool) -> Any:
-        body = PlayedBody(self._node, coroutine, calls, unsure=unsure)
+    async def _branch(self, body: PlayedBody) -> Any:
         try:
             return await self.drive(body)
         except (Lost, Left, JournalOver, Stuck):
@@ -167,7 +215,7 @@ class Player:
             try:
                 answer = self.answer_of(body, error)
             except Stuck:
-                if not self.only_plays:
+                if not self._undoing:
                     raise
                 raise JournalOver from None
             raise answer from None
@@ -183,40 +231,21 @@ class Player:
         if body.is_failure_of_step(error) or self.is_declared(error):
             return error
         raise Stuck(
-            f"the body has raised {type(error).__name__}: {error}. An error that is to end the run must come "
+            f"the body raised {type(error).__name__}: {error}. To end the run, an error must come "
             "from a step, or be declared with @app.error"
         ) from error
 
-    async def _recorded(self, call: StepCall | SleepCall | WaitCall) -> Record | None:
-        """Return the record of a call, if there is one; raise `Stuck` if it is the record of another call."""
-        record = await self.find(call.position)
-        if record is None:
-            if not self.only_plays:
-                return None
-            if isinstance(call, StepCall):
-                await self.interrupted(call)
-                if call.undo and may_have_happened(call, Outcome.UNKNOWN):
-                    self.done.append(call)
-            raise JournalOver
-        same = record.name == call.name
-        if same and (not isinstance(call, StepCall) or self.is_same(read_detail(record.detail), call)):
-            return record
-        then = "had other arguments" if same else f"was {record.name!r}"
-        raise Stuck(
-            f"step {number_of(call.position)} is {call.name!r} now, and {then} when it was done. "
-            "The body must call the same steps whenever it runs: put into steps what depends on time, chance "
-            "or reads"
-        )
-
-
-def may_have_happened(call: StepCall, outcome: Outcome) -> bool:
-    """Return whether a step without a result may have had an effect: a transaction has had none."""
-    return outcome is Outcome.UNKNOWN and not is_transaction(call.function)
-
-
-def is_transaction(function: object) -> bool:
-    """Return whether the commit that a function makes also records that it was done."""
-    return isinstance(function, SelfRecording)
+    def _check_same(self, call: StepCall | SleepCall | WaitCall, record: Record) -> None:
+        """Raise `Stuck` if the record at a call's position belongs to a different call."""
+        if record.name != call.name:
+            then = f"was {record.name!r}"
+        elif isinstance(call, StepCall) and not self._seals.is_mark(
+            read_detail(record.detail).arguments, call.digest
+        ):
+            then = "had other arguments"
+        else:
+            return
+        raise self._diverged(f"step {number_of(call.position)} is {call.name!r} now, but {then} when it ran")
 
 
 def _decoded(call: StepCall | WaitCall, codec: Codec[Any], record: Record) -> Any:
@@ -224,6 +253,5 @@ def _decoded(call: StepCall | WaitCall, codec: Codec[Any], record: Record) -> An
         return codec.decode(record.result)
     except InvalidArgument as error:
         raise Stuck(
-            f"what step {number_of(call.position)}, {call.name!r}, has returned does not fit its type now: "
-            f"{error}"
+            f"the result of step {number_of(call.position)}, {call.name!r}, no longer fits its type: {error}"
         ) from error

@@ -1,4 +1,4 @@
-"""`app.queue`: how many runs of workflows are under way at once in the whole cluster."""
+"""`app.queue`: cluster-wide limits on how many runs are active."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _MOST_PLACES = 10_000
 
 
 class Queue:
-    """Lets only so many runs begin and go on: `concurrency` in all, `per_key` of each key, `per_s` a second.
+    """Limits runs: `concurrency` in total, `per_key` for each key, and `per_s` starts per second.
 
-    Each run has a place, from its begin until it ends or is parked, also while it sleeps. So the death of a
-    node frees none. See `app.queue`.
+    A run holds its place until it ends or is parked, even while it sleeps or if its node dies. See
+    `app.queue`.
     """
 
     def __init__(
@@ -27,13 +27,13 @@ class Queue:
         for what, places in (("concurrency", concurrency), ("per_key", per_key)):
             if places is not None and (type(places) is not int or not 1 <= places <= _MOST_PLACES):
                 raise InvalidConfiguration(
-                    f"{what} is how many runs the queue {name!r} lets go on at once: "
+                    f"{what} is how many runs the queue {name!r} allows at once: "
                     f"1 to {_MOST_PLACES}, not {places!r}"
                 )
         if per_s is not None and not 1e-5 <= per_s <= 1e5:
             raise InvalidConfiguration(
-                f"per_s is how many runs the queue {name!r} begins in a second, and cannot be {per_s!r}",
-                hint="one in a minute: per_s=1 / 60",
+                f"per_s is how many runs the queue {name!r} starts per second, and cannot be {per_s!r}",
+                hint="one per minute: per_s=1 / 60",
             )
         self.concurrency: int = concurrency
         self.per_key: int | None = per_key

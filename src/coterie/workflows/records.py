@@ -20,8 +20,8 @@ from ..runtime import Record
 from ..runtime.names import quoted
 
 __all__ = [
+    "FOREVER_S",
     "LATEST",
-    "RETENTION_S",
     "UNDO",
     "UNTIL",
     "Cause",
@@ -33,15 +33,15 @@ __all__ = [
     "number_of",
     "past_records",
     "path_of",
+    "read_answers",
     "read_detail",
     "read_head",
     "read_past",
-    "read_said",
     "read_signals",
 ]
 
-RETENTION_S = 7 * 86400.0
-"""How long a run that has ended is kept."""
+FOREVER_S = 100 * 366 * 86400.0
+"""The longest sleep, and the timeout of a wait that has none."""
 LATEST = 10**10
 """A time in seconds that no run reaches: so all have ten digits, and `LATEST` less a time sorts backwards."""
 UNTIL = "-until"
@@ -62,12 +62,12 @@ class Status(enum.StrEnum):
     """It waits for its time, or for a node."""
     RUNNING = "running"
     PARKED = "parked"
-    """It cannot go on by itself."""
+    """It needs a person."""
     DONE = "done"
     FAILED = "failed"
-    """An error ended it, and what it had done was undone."""
+    """It ended with an error, and its steps were undone."""
     CANCELLED = "cancelled"
-    """The same, since somebody cancelled it."""
+    """It was cancelled and its steps were undone, or it was terminated."""
 
 
 _ENDED = frozenset({Status.DONE, Status.FAILED, Status.CANCELLED})
@@ -128,19 +128,23 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     began: float = 0.0
     """When a node took it for the first time, or when its last turn began."""
     turn: int = 0
-    """How often it has begun anew, with a new journal."""
+    """How often it has restarted with a new journal, by `continue_as_new` or `retry`."""
     patches: tuple[str, ...] = ()
     """Those of the workflow when the run began."""
     attributes: Mapping[str, str] = {}
     """What it can be found by."""
     due: float = 0.0
-    """When it goes on, while it is due."""
+    """When it continues, while it is due."""
+    ready: bool = False
+    """Whether it is due now, whatever a node's clock says. `due` then only decides the order."""
+    idle: bool = False
+    """Whether it is certain that no step has started since the last record."""
     owner: str = ""
     """The member that is working on it, while it is running."""
     node: str = ""
     """The name of the node that worked on it last."""
-    signal: str = ""
-    """What it waits for, while it is due."""
+    signals: tuple[str, ...] = ()
+    """The signals that wake it, while it is due."""
     queue: str = ""
     """The queue that it must have a place in."""
     key: str = ""
@@ -157,13 +161,33 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     recorded: int = 0
     """How many records it had when `takeovers` was counted from 0."""
     pivot: str = ""
-    """The step after which there is only a way forward, from when that has begun."""
+    """The name of the point of no return, once that step has started."""
     cause: Cause | None = None
     """Why it is being undone, or was."""
     error: str = ""
-    """Why it is parked."""
+    """Why it is parked, or that it was terminated."""
     result: bytes = b""
     ended: float = 0.0
+
+    def released(self, now: float) -> Head:
+        """Return this head without an owner, ready for any node to take."""
+        return msgspec.structs.replace(
+            self,
+            status=Status.DUE,
+            due=now,
+            ready=True,
+            owner="",
+            claim="",
+            signals=(),
+            error="",
+            takeovers=0,
+            queued=self.needs_place,
+        )
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it has ended or is parked."""
+        return self.status in _ENDED or self.status is Status.PARKED
 
     @property
     def has_ended(self) -> bool:
@@ -187,7 +211,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def version(self) -> int:
-        """The version of the workflow in which the run goes on."""
+        """The version of the workflow in which the run continues."""
         return int(self.workflow.partition("@")[2] or 1)
 
 
@@ -197,7 +221,7 @@ def clipped(text: str) -> str:
 
 
 def past_records(records: Mapping[str, Record]) -> list[tuple[str, Record]]:
-    """Return records with their positions, without those that only matter while their step is under way."""
+    """Return records with their positions, without those that only matter while their step is in progress."""
     return [each for each in sorted(records.items()) if "/" not in each[0] and not each[0].endswith(UNTIL)]
 
 
@@ -218,7 +242,7 @@ def path_of(workflow: str, id_: str) -> str:
     return f"{workflow.partition('@')[0]}/{quoted(id_)}"
 
 
-_path_of = functools.lru_cache(maxsize=65_536)(path_of)
+_path_of = functools.lru_cache(maxsize=4096)(path_of)
 
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
@@ -229,8 +253,8 @@ read_past: Callable[[bytes], list[tuple[str, Record]]] = record_decoder(
     list[tuple[str, Record]], "what a workflow has done"
 )
 """Returns the records of a run that has ended, by position."""
-read_said: Callable[[bytes], dict[str, bytes]] = record_decoder(
-    dict[str, bytes], "what a workflow says of itself"
+read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(
+    dict[str, bytes], "the answers of a workflow to queries"
 )
 read_signals: Callable[[bytes], list[tuple[str, bytes]]] = record_decoder(
     list[tuple[str, bytes]], "the signals to a workflow"

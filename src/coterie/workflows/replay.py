@@ -1,4 +1,4 @@
-"""`replay`: what the code of this program makes of a run. No step is done: its record stands for it."""
+"""`replay`: checks a recorded run against the current code, without executing any step."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 
 import msgspec
 
-from ..errors import InvalidArgument, Outcome
+from ..errors import InvalidArgument
 from ..runtime import Record
 from .body import PlayedBody, Stuck
 from .payloads import Seals
-from .player import Continued, Errors, JournalOver, Player, may_have_happened
-from .records import UNDO, Detail, Head, Status, number_of
+from .player import Continued, Errors, JournalOver, Player
+from .records import UNDO, Head, Status, number_of
 from .steps import Body, SleepCall, StepCall, WaitCall
 from .workflow import Workflow
 
@@ -24,7 +24,7 @@ class Replayed(msgspec.Struct):
     """What the code makes of a run."""
 
     problem: str = ""
-    """Why a run with these records cannot go on with this code, or nothing."""
+    """Why a run with these records cannot continue this code, or nothing."""
     open: list[tuple[str, str]] = []
     """What it is at: positions and names of the calls that have not ended."""
     undo: list[str] = []
@@ -34,30 +34,10 @@ class Replayed(msgspec.Struct):
 class _Replay(Player):
     """Gives a body what was recorded, and notes where the records end. Sleeps last until `now`."""
 
-    def __init__(self, errors: Errors, records: Mapping[str, Record], seals: Seals, now: float) -> None:
-        super().__init__("replay", errors)
+    def __init__(self, errors: Errors, head: Head, seals: Seals, now: float) -> None:
+        super().__init__("replay", errors, head, seals)
         self.open: list[StepCall | SleepCall | WaitCall] = []
-        self.left: dict[str, Record] = {
-            position: record for position, record in records.items() if not position.endswith(UNDO)
-        }
-        """The records that no call has asked for."""
-        self._records = records
-        self._seals = seals
         self._now = now
-
-    @property
-    def only_plays(self) -> bool:
-        """False: so mistakes in the body are found."""
-        return False
-
-    async def find(self, position: str) -> Record | None:
-        """Return the record of the call at a position."""
-        self.left.pop(position, None)
-        return self._records.get(position)
-
-    def is_same(self, detail: Detail, call: StepCall) -> bool:
-        """Return whether a step had the arguments that it has now."""
-        return self._seals.is_mark(detail.arguments, call.digest)
 
     async def act(
         self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
@@ -66,9 +46,7 @@ class _Replay(Player):
         if record is not None and msgspec.msgpack.decode(record.result, type=float) <= self._now:
             return record
         self.open.append(call)
-        if isinstance(call, StepCall) and call.undo and may_have_happened(call, Outcome.UNKNOWN):
-            self.done.append(call)
-        raise JournalOver
+        return await self.stop_at(call)
 
 
 async def replay(
@@ -92,52 +70,45 @@ async def replay(
         workflow.check(head.arguments, head.patches)
         coroutine = workflow.call(head.arguments)
     except InvalidArgument as error:
-        return Replayed(f"{head.title} cannot go on with it: {error}")
-    player = _Replay(errors, records, seals, now)
+        return Replayed(f"{head.title} cannot continue it: {error}")
+    player = _Replay(errors, head, seals, now)
+    player.load(records.items())
     patches = {name: name in head.patches for name in workflow.patches}
-    body = PlayedBody("replay", coroutine, Body(patches, head.began), unsure=False)
-    problem, ends = "", "ends"
+    body = PlayedBody("replay", coroutine, Body(patches, head.began, set(), {}), unsure=False)
+    problem = ""
     try:
         workflow.encode_result(await player.drive(body))
-    except Continued:
-        ends = "begins anew"
-    except JournalOver:
-        ends = "goes on with " + ", and ".join(_told(call.position, call.name) for call in player.open[:3])
+    except (Continued, JournalOver):
+        pass
     except Stuck as stuck:
         problem = str(stuck)
     except Exception as error:  # noqa: BLE001 - the program's own code runs here
         try:
             failure = player.answer_of(body, error)
             if head.status is Status.DONE:
-                problem = f"it had ended well, and now fails with {type(failure).__name__}: {failure}"
+                problem = f"it had succeeded, but now fails with {type(failure).__name__}: {failure}"
         except Stuck as stuck:
             problem = str(stuck)
     finally:
         body.close()
     undo = sorted(player.done, key=lambda call: call.position, reverse=True)
     return Replayed(
-        problem or _missing(player, records, ends),
+        problem or _missing(player, records),
         [(call.position, call.name) for call in player.open],
         [call.name for call in undo if f"{call.position}{UNDO}" not in records],
     )
 
 
-def _missing(player: _Replay, records: Mapping[str, Record], ends: str) -> str:
+def _missing(player: _Replay, records: Mapping[str, Record]) -> str:
     """Return what the run has done and the code does not do any more, or nothing."""
-    if player.left:
-        position = min(player.left)
-        return (
-            f"{_told(position, player.left[position].name)}, was done, and the body does not call it now: "
-            f"it {ends}"
-        )
+    try:
+        player.check_replayed()
+    except Stuck as stuck:
+        return str(stuck)
     can_undo = {f"{call.position}{UNDO}" for call in player.done}
     undone = sorted(position for position in records if position.endswith(UNDO))
     for position in undone:
         if position not in can_undo:
             name = records[position].name.removeprefix("undo ")
-            return f"{_told(position, name)}, was undone, and has no undo now"
+            return f"step {number_of(position)}, {name!r}, was undone, but has no undo now"
     return ""
-
-
-def _told(position: str, name: str) -> str:
-    return f"step {number_of(position)}, {name!r}"

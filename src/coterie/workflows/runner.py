@@ -1,22 +1,26 @@
-"""`Runner`: starts the runs of workflows on one node, and takes over those that no node works on.
+"""`Runner`: works on runs on one node, and takes over those that have no owner.
 
-Nodes find work in the Store. Each looks every few seconds for runs that are due, and for runs whose owner is
-no member any more. A node that starts a run works on it itself.
+Nodes find work in the Store. Each polls every few seconds for runs that are due, and for runs whose owner has
+left the cluster. A node that starts a run works on it itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
+import math
+import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from ..background import Background, cancel_and_wait, wait_at_most
-from ..errors import Conflict, CorruptData, InvalidArgument, Outcome, outcome_of
-from ..ports.store import ABSENT, Commit
+from ..errors import Conflict, CorruptData, CoterieError
+from ..ports.store import Check, Commit
 from ..runtime import Runtime, read_all
 from ..telemetry import Counter
 from .keys import joined, path_in_index
@@ -43,9 +47,11 @@ _HEAD_START_S = 0.05
 _MOST_RUNS = 20_000
 """How many runs a node works on. Others wait for a node that has room."""
 _MOST_TAKEOVERS = 10
-"""So many nodes in a row may leave a run without having recorded a step. Then it is parked."""
-_LATE_S = 10.0
-"""How long a commit without an answer may still take effect: longer than any engine lets a commit take."""
+"""A run is parked after this many takeovers in a row without a new record."""
+_GRACE_S = 0.02
+"""When a timer fires, the other nodes leave the run to the node it is assigned to for this long."""
+_FIRST_PAGE = 32
+"""Most polls find only a few due runs, ahead of many that sleep."""
 
 
 class Runner(Runs):
@@ -58,57 +64,45 @@ class Runner(Runs):
         self.runs: dict[str, Run] = {}
         """By path."""
         self.leaving: bool = False
-        """Whether the node begins nothing new."""
+        """Whether the node is shutting down, and starts nothing new."""
         self.events: Counter = Counter(
             "coterie_workflow_events_total",
             "Runs of workflows: started, adopted, and how they ended.",
             ("workflow", "event"),
         )
         self._background = Background(runtime.ports.entropy.random)
-        self._starting: set[str] = set()
+        self._claiming: set[str] = set()
+        self._names = {workflow.base for workflow in workflows.values()}
+        self._claims = itertools.count()
+        self._retired: tuple[Run, ...] = ()
         self._due = asyncio.Event()
         self._orphaned = asyncio.Event()
         self._has_places = asyncio.Event()
         """Whether a queue may have a place for a run that waits."""
-        self._unsure_until = 0.0
-        """Until when runs of this node may appear that it does not know: their commit had no answer."""
 
-    async def _create(self, head: Head, now: float) -> None:
-        here = head.due <= now and self._has_room and not head.queue
-        if here:
-            head = self._owned(head)
-            self._starting.add(head.path)
-        try:
-            version = await self._commit(self.keys.change(None, ABSENT, head))
-            if here:
-                self._begin(head, version, adopted=False)
-        finally:
-            self._starting.discard(head.path)
-        self.events.add((head.workflow, "started"))
-        if head.queued:
+    async def _create(self, head: Head) -> None:
+        if head.ready and self._has_room and not head.queue:
+            owned = self._owned(head)
+            await self._claim(self._creation(owned), [owned], adopted=False)
+        elif head.queued:
+            await self.store.commit(self._creation(head))
             self._has_places.set()
-        elif not here and head.due - now < LOOK_S:
-            await self._wake_somebody()
+        else:
+            await super()._create(head)
+        self.events.add((head.workflow, "started"))
 
     async def _settled(self, path: str) -> Head:
         run = self.runs.get(path)
         if run is not None:
             await asyncio.wait([run.task])
-            if run.head.has_ended or run.head.status is Status.PARKED:
+            if run.head.is_settled:
                 return run.head
         return await super()._settled(path)
 
-    async def cancel(self, path: str) -> bool:
-        """Let a run be undone by whichever node takes it; if this one works on it, stop that."""
-        cancelled = await super().cancel(path)
-        if cancelled and (run := self.runs.get(path)) is not None:
-            run.stop()
-        return cancelled
-
-    async def _wake_somebody(self) -> None:
+    async def _wake_somebody(self, head: Head) -> None:
         self._due.set()
-        if self.leaving:
-            await super()._wake_somebody()
+        if not self._has_room or head.workflow not in self.workflows:
+            await super()._wake_somebody(head)
 
     # The life of a node.
 
@@ -116,6 +110,7 @@ class Runner(Runs):
         """Let others tell this node that there is work."""
         self._runtime.control.answer(WAKE, self.wake)
         self._membership.followers.append(lambda _event: self._orphaned.set())
+        self._membership.followers.append(lambda _event: self._due.set())
 
     def wake(self) -> bool:
         """Look at once for runs that are due."""
@@ -126,23 +121,36 @@ class Runner(Runs):
         """Begin to look for work."""
         self._background.run("workflows that are due", self._take_due)
         self._background.run("workflows without a node", self._take_orphans)
+        self._background.run("workflows of this node", self._reconcile)
         self._background.run("places in queues", self._share_places)
 
     async def retire(self) -> None:
-        """Take nothing new. Steps under way may end; runs that only wait are let go."""
+        """Take no new runs. Steps in progress may finish; runs that only wait are stopped."""
         self.leaving = True
         await self._background.stop()
-        for run in tuple(self.runs.values()):
+        self._retired = tuple(self.runs.values())
+        for run in self._retired:
             run.stop(idle_only=True)
 
     async def drain(self, timeout_s: float) -> None:
-        """Wait for the steps under way."""
-        tasks = [run.task for run in self.runs.values()]
-        if tasks:
-            await asyncio.wait(tasks, timeout=timeout_s)
+        """Wait for the steps in progress, and hand each run over as soon as its step has ended."""
+        if self._retired:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.gather(*map(self._release, self._retired))
+                    await self._wake([node for node in self.nodes if node.id != self._runtime.id])
+
+    async def _release(self, run: Run) -> None:
+        """Hand a run over. Unlike a takeover from a dead node, this does not count against the run."""
+        await asyncio.wait([run.task])
+        if run.head.status is Status.RUNNING:
+            with suppress(CoterieError):  # Then another node takes it over once this one has left.
+                await self.store.commit(
+                    self.keys.change(run.head, run.version, run.head.released(self.clock.time()))
+                )
 
     async def close(self) -> None:
-        """Let go of all runs, without a word to the Store. Idempotent."""
+        """Stop all runs without writing to the Store. Idempotent."""
         self.leaving = True
         await self._background.stop()
         runs = tuple(self.runs.values())
@@ -156,9 +164,14 @@ class Runner(Runs):
     def _has_room(self) -> bool:
         return not self.leaving and len(self.runs) < _MOST_RUNS
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether the node is close to its limit of runs."""
+        return len(self.runs) > 0.9 * _MOST_RUNS
+
     def _owned(self, head: Head, **changes: Any) -> Head:
         """Return `head` with this node as the owner."""
-        claim, began = self.entropy.identifier(), head.began or self.clock.time()
+        claim, began = f"{self._runtime.id}.{next(self._claims)}", head.began or self.clock.time()
         return msgspec.structs.replace(
             head,
             status=Status.RUNNING,
@@ -167,29 +180,36 @@ class Runner(Runs):
             claim=claim,
             began=began,
             due=0.0,
+            ready=False,
             queued=False,
+            signals=(),
+            idle=head.idle and head.cause is not None,
             **changes,
         )
 
-    async def _commit(self, commit: Commit) -> int:
-        """Make a commit that may give this node a run."""
+    async def _claim(self, commit: Commit, heads: Sequence[Head], *, adopted: bool = True) -> None:
+        """Commit `heads`, which name this node as their owner, and start working on them."""
+        paths = [head.path for head in heads]
+        self._claiming.update(paths)
         try:
-            return await self.store.commit(commit)
-        except BaseException as error:
-            if outcome_of(error) is Outcome.UNKNOWN:
-                self._unsure_until = asyncio.get_running_loop().time() + _LATE_S
-            raise
+            version = await self.store.commit(commit)
+        finally:
+            self._claiming.difference_update(paths)
+        for path, head in zip(paths, heads, strict=True):
+            if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
+                if other.version > version:
+                    continue
+                other.stop()
+            run = self.runs[path] = Run(self, self.workflows[head.workflow], head, version, adopted=adopted)
+            run.task.add_done_callback(partial(self._over, run))
+            if adopted:
+                self.events.add((head.workflow, "adopted"))
 
-    def _begin(self, head: Head, version: int, *, adopted: bool) -> None:
-        run = self.runs[head.path] = Run(self, self.workflows[head.workflow], head, version, adopted=adopted)
-        run.task.add_done_callback(lambda _task: self._over(run))
-
-    def _over(self, run: Run) -> None:
-        del self.runs[run.head.path]
-        if (news := self._looking.get(run.head.path)) is not None:
+    def _over(self, run: Run, _task: object) -> None:
+        if self.runs.get(run.path) is run:
+            del self.runs[run.path]
+        if (news := self._looking.get(run.path)) is not None:
             news.set()
-        if run.task.cancelled():  # Perhaps by its own body: then this node finds it again.
-            self._unsure_until = asyncio.get_running_loop().time() + _LATE_S
         if run.head.status is not Status.RUNNING:
             self.events.add((run.head.workflow, run.head.status.value))
         if run.head.queue:
@@ -198,20 +218,27 @@ class Runner(Runs):
             self._due.set()  # There is room, or the run itself may be due again, such as to be undone.
 
     async def _take_due(self) -> NoReturn:
-        """Take the runs whose time has come, for ever."""
+        """Take the runs whose time has come, forever."""
         while True:
             self._due.clear()
             now = self.clock.time()
             wake_at = now + LOOK_S
             after, more = "", True
             while more and self._has_room:
-                page = await self.store.scan(self.keys.due, after=after, limit=_PAGE)
-                times = [float(entry.key[len(self.keys.due) :].partition("/")[0]) for entry in page.entries]
-                ready = [entry.key for entry, due in zip(page.entries, times, strict=True) if due <= now]
+                page = await self.store.scan(
+                    self.keys.due, after=after, limit=_PAGE if after else _FIRST_PAGE
+                )
+                ready, latest = [], -math.inf
+                for distance, share in enumerate(self._shares([entry.key for entry in page.entries])):
+                    for index in share:
+                        due = float(index[len(self.keys.due) :].partition("/")[0])
+                        latest, due = max(latest, due), due + (_GRACE_S if distance else 0.0)
+                        if due <= now:
+                            ready.append(index)
+                        else:
+                            wake_at = min(wake_at, due)
                 await self._take(ready)
-                more = page.more and len(ready) == len(times)
-                if len(ready) < len(times):
-                    wake_at = min(wake_at, times[len(ready)])
+                more = page.more and latest <= now
                 after = page.entries[-1].key if page.entries else ""
             for queue in self.queues.values():
                 wake_at = min(wake_at, await self._take_queued(queue))
@@ -224,7 +251,7 @@ class Runner(Runs):
             self._has_places.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(_HEAD_START_S):
-                    await super()._wake_somebody()
+                    await self._wake(self.nodes)
             # Perhaps that node cannot take them.
             asyncio.get_running_loop().call_later(_HEAD_START_S, self._due.set)
 
@@ -252,13 +279,10 @@ class Runner(Runs):
             if not taken:
                 continue
             try:
-                version = await self._commit(joined(places.commit(taken), *commits))
+                await self._claim(joined(places.commit(taken), *commits), heads)
             except Conflict:  # Another node was quicker, or one of them was cancelled.
                 self._due.set()
                 break
-            for head in heads:
-                self.events.add((head.workflow, "adopted"))
-                self._begin(head, version, adopted=True)
         if len(places.passed_over) >= _PAGE and any(
             await asyncio.gather(*map(self._set_aside, places.passed_over))
         ):
@@ -279,7 +303,7 @@ class Runner(Runs):
         return False
 
     async def _take_orphans(self) -> NoReturn:
-        """Take the runs whose owner is no member any more, for ever."""
+        """Take over the runs of nodes that have left the cluster, forever."""
         while True:
             self._orphaned.clear()
             after = ""
@@ -288,11 +312,8 @@ class Runner(Runs):
                 if not page.entries:
                     break
                 owner = page.entries[0].key[len(self.keys.owned) :].partition("/")[0]
-                mine = owner == self._runtime.id
-                if mine and asyncio.get_running_loop().time() < self._unsure_until + LOOK_S:
-                    await self._adopt(owner)
-                elif not mine and not await self._membership.is_member(owner):
-                    _log.info("the node %s is gone: its workflows go on elsewhere", owner)
+                if owner != self._runtime.id and not await self._membership.is_member(owner):
+                    _log.info("the node %s is gone: its workflows continue elsewhere", owner)
                     await self._adopt(owner)
                 after = f"{self.keys.owned}{owner}0"  # "0" comes after "/": on to the next owner.
             await wait_at_most(self._orphaned, LOOK_S)
@@ -305,14 +326,47 @@ class Runner(Runs):
             await self._take([entry.key for entry in page.entries])
             after, more = page.entries[-1].key if page.entries else "", page.more
 
+    async def _reconcile(self) -> NoReturn:
+        """Compare the runs in memory with those that the Store assigns to this node, forever.
+
+        They differ if the answer to a claim was lost, or if a run was taken away during a long step.
+        """
+        while True:
+            await asyncio.sleep(LOOK_S)
+            known = {*self.runs, *self._claiming}
+            entries = await read_all(self.store, f"{self.keys.owned}{self._runtime.id}/")
+            owned = {path_in_index(entry.key): entry.key for entry in entries}
+            for path in sorted(known - owned.keys()):
+                await self._stop_if_replaced(path)
+            await self._take([index for path, index in owned.items() if path not in known][:_PAGE])
+
+    async def _stop_if_replaced(self, path: str) -> None:
+        """Interrupt a run that this node still works on but no longer owns."""
+        if (run := self.runs.get(path)) is not None:
+            entry = await self.store.get(self.keys.head(path))
+            if (
+                entry is None or read_head(entry.value).claim != run.head.claim
+            ) and not run.task.cancelling():
+                run.stop()
+
+    def _shares(self, indexes: Sequence[str]) -> list[list[str]]:
+        """Divide runs among the nodes, this node's share first, so that nodes rarely race for a run."""
+        ids = sorted({self._runtime.id, *(node.id for node in self.nodes)})
+        rank = ids.index(self._runtime.id)
+        shares: list[list[str]] = [[] for _ in ids]
+        for index in indexes:
+            shares[(zlib.crc32(index.encode()) - rank) % len(ids)].append(index)
+        return shares
+
     async def _take(self, indexes: Sequence[str]) -> None:
-        """Take the runs that these index entries stand for, as far as no other node is quicker."""
-        taken = await asyncio.gather(*map(self._take_one, indexes), return_exceptions=True)
-        for index, error in zip(indexes, taken, strict=True):
-            if isinstance(error, CorruptData):
-                _log.error("%s is left alone: %s", index, error)
-            elif isinstance(error, BaseException) and not isinstance(error, Conflict):
-                raise error
+        """Take the runs behind these index entries, unless other nodes get there first."""
+        for share in filter(None, self._shares(indexes)):
+            taken = await asyncio.gather(*map(self._take_one, share), return_exceptions=True)
+            for index, error in zip(share, taken, strict=True):
+                if isinstance(error, CorruptData):
+                    _log.error("skipping %s: %s", index, error)
+                elif isinstance(error, BaseException) and not isinstance(error, Conflict):
+                    raise error
 
     async def _take_one(self, index: str) -> None:
         """Take the run that an index entry stands for, or let it wait for a place in its queue."""
@@ -328,52 +382,59 @@ class Runner(Runs):
         owned = self._owned(head, takeovers=head.takeovers + (head.status is Status.RUNNING))
         if owned.takeovers > _MOST_TAKEOVERS:
             owned = await self._count_again(owned)
-        version = await self._commit(self.keys.change(head, version, owned))
-        self.events.add((head.workflow, "adopted"))
-        if owned.status is Status.RUNNING and head.path not in self.runs:
-            self._begin(owned, version, adopted=True)
+        await self._claim(self.keys.change(head, version, owned), [owned] if owned.owner else [])
 
     async def _find_free(self, index: str) -> tuple[Head, int] | None:
         """Return the run that an index entry stands for, with its version, if this node can take it."""
         path = path_in_index(index)
-        if path in self._starting:  # Perhaps not for the first time, and its node is gone: look again.
+        if path in self._claiming:  # Perhaps not for the first time, and its node is gone: look again.
             self._orphaned.set()
             return None
-        entry = None if path in self.runs else await self.store.get(self.keys.head(path))
+        if path in self.runs:
+            await self._stop_if_replaced(path)
+            return None
+        if path.partition("/")[0] not in self._names:
+            return None
+        entry = await self.store.get(self.keys.head(path))
         if entry is None:
             return None
         head = read_head(entry.value)
         if head.has_ended:  # Its node has died while it deleted the journal.
-            await self._finish(head, index)
+            await self._finish(head, entry.version, index)
             return None
         return (head, entry.version) if self.keys.index(head) == index and await self._knows(head) else None
 
-    async def _finish(self, head: Head, index: str) -> None:
+    async def _finish(self, head: Head, version: int, index: str) -> None:
         """Delete what a run that has ended does not need any more."""
         journal = await read_all(self.store, self.keys.journal(head.path, head.turn))
         past = await self.store.get(self.keys.past(head.path))
         kept = (head.arguments, head.result, b"" if past is None else past.value)
         pieces = await stale_pieces(self.store, self.keys, head.path, *kept)
-        await delete(self.store, [*(entry.key for entry in journal), *pieces, index])
+        await delete(
+            self.store,
+            [*(entry.key for entry in journal), *pieces, index],
+            (Check(self.keys.head(head.path), version),),
+        )
 
     async def _count_again(self, head: Head) -> Head:
         """Park a run that was taken over too often, unless it has recorded something meanwhile."""
         recorded = len(await read_all(self.store, self.keys.journal(head.path, head.turn)))
         if recorded > head.recorded:
             return msgspec.structs.replace(head, takeovers=1, recorded=recorded)
-        error = f"{_MOST_TAKEOVERS} nodes in a row have died or left at the same step of this run"
+        error = f"{_MOST_TAKEOVERS} nodes in a row have died at the same step of this run"
         return msgspec.structs.replace(
             head, status=Status.PARKED, owner="", place="", error=error, takeovers=0
         )
 
     async def _knows(self, head: Head) -> bool:
-        """Return whether this version of the program can go on with a run."""
+        """Return whether this version of the program can continue a run."""
         workflow = self.workflows.get(head.workflow)
         if workflow is None:
             return False
+        arguments = await self.payloads(head.path).read(head.arguments)
         try:
-            workflow.check(await self.payloads(head.path).read(head.arguments), head.patches)
-        except InvalidArgument as error:
+            workflow.check(arguments, head.patches)
+        except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
             _log.warning("the workflow %s is left to another version of the program: %s", head.path, error)
             return False
         return True

@@ -28,24 +28,24 @@ from ..ports import Clock, Entropy, Store
 from ..ports.store import ABSENT, Change, Check, Commit, Put, version_of
 from ..ports.wire import to_failure
 from ..resilience.stepping import within
-from ..runtime import Attempts, Retention, Runtime, ask
+from ..runtime import Attempts, Retention, Runtime, Step, ask
 from .keys import Keys, joined
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
 from .queues import Queue
 from .records import (
-    RETENTION_S,
     Cause,
     Head,
     Status,
     encode,
     path_of,
+    read_answers,
     read_head,
-    read_said,
     read_signals,
 )
 from .signals import Signal
+from .steps import StepExecution
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
@@ -59,8 +59,9 @@ WAKE = "workflows"
 LOOK_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
 _MOST_WATCHES = 20
-"""How many callers follow the run whose end they wait for. Others look from time to time."""
+"""How many callers may wait for a run with a watch. Any others poll."""
 _MOST_LOOKS_PER_S = 1000
+_MAILBOX_BYTES = 512 * 1024
 _MOST_SIGNALS = 100
 """How many signals of one kind wait for a run."""
 
@@ -80,12 +81,12 @@ class Runs:
         self.queries: Collection[str] = runtime.app.declared(Query)
         self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
         self.errors: Errors = cast("Any", runtime.app).errors
-        self.retention: Retention = Retention(ports.store, RETENTION_S)
+        self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self._runtime = runtime
         self._watches = 0
         """How many callers wait for the end of a run by a watch."""
         self._looking: dict[str, asyncio.Event] = {}
-        """Those that only look from time to time, by path. A node that has run such a run wakes them."""
+        """Events that wake polling callers early if their run ends on this node, by path."""
         self._membership = runtime.block(MembershipBlock)
         self._encryption: dict[str, EncryptionKeys] = {
             workflow.base: workflow.encrypt for workflow in workflows.values() if workflow.encrypt is not None
@@ -100,17 +101,16 @@ class Runs:
         self, workflow: Workflow[..., Any], id_: str, arguments: bytes, digest: bytes, options: Options
     ) -> str:
         """Start a run unless there is one with this id, and return its id."""
-        path, now = path_of(workflow.name, id_), self.clock.time()
         if options.debounce_s:
             return await self._start_last(workflow, id_, arguments, digest, options)
-        payloads = self.payloads(path)
-        if len(arguments) > INLINE_BYTES and await self._is_there(path, digest, payloads):
-            return id_  # So that its large values are not written again.
+        path, now = path_of(workflow.name, id_), self.clock.time()
+        if len(arguments) > INLINE_BYTES and await self._is_there(path, digest):
+            return id_  # Do not write its large values again.
         head = await self._new(workflow, id_, arguments, digest, options, due=max(options.due(now), now))
         try:
-            await self._create(head, now)
+            await self._create(head)
         except Conflict:
-            if not await self._is_there(path, digest, payloads):
+            if not await self._is_there(path, digest):
                 raise
         return id_
 
@@ -135,6 +135,8 @@ class Runs:
             digest=payloads.mark(digest),
             created=now,
             due=due,
+            ready=due <= now,
+            idle=True,
             queue="" if queue is None else queue.name,
             key=options.key,
             priority=options.priority,
@@ -145,14 +147,14 @@ class Runs:
     async def _start_last(
         self, workflow: Workflow[..., Any], name: str, arguments: bytes, digest: bytes, options: Options
     ) -> str:
-        """Let the run that was started last for `name` wait, with these arguments; or start another one."""
+        """Debounce: postpone the latest run for `name` and replace its arguments, or start a new one."""
         latest = self.keys.latest(path_of(workflow.name, name))
         async for _ in Attempts(self.entropy):
             entry, now = await self.store.get(latest), self.clock.time()
             before, version = None, ABSENT
             if entry is not None:
                 with suppress(NotFound):
-                    before, version = await self._find(path_of(workflow.name, entry.value.decode()))
+                    before, version = await self.find(path_of(workflow.name, entry.value.decode()))
             if before is None or before.began or before.status is not Status.DUE or before.cause is not None:
                 before, version = None, ABSENT
             id_ = f"{name}/{self.entropy.identifier()}" if before is None else before.id
@@ -171,25 +173,34 @@ class Runs:
                 continue
             else:
                 if head.due - now < LOOK_S:
-                    await self._wake_somebody()
+                    await self._wake_somebody(head)
                 return id_
         raise Conflict(f"the run {latest} changed during each attempt to start it")
 
-    async def _is_there(self, path: str, digest: bytes, payloads: Payloads) -> bool:
+    async def _is_there(self, path: str, digest: bytes) -> bool:
         """Return whether there is a run; raise `KeyReused` if it has other arguments."""
         with suppress(NotFound):
-            if payloads.is_mark((await self.read(path)).digest, digest):
+            if self.payloads(path).is_mark((await self.read(path)).digest, digest):
                 return True
             raise KeyReused(
                 f"the run {path} was started with other arguments",
-                hint="use a new id for each thing that is to be done once",
+                hint="use a new id for each piece of work",
             )
         return False
 
-    async def _create(self, head: Head, now: float) -> None:
-        await self.store.commit(self.keys.change(None, ABSENT, head))
-        if head.due - now < LOOK_S:
-            await self._wake_somebody()
+    async def _create(self, head: Head) -> None:
+        await self.store.commit(self._creation(head))
+        if head.due - head.created < LOOK_S:
+            await self._wake_somebody(head)
+
+    def _creation(self, head: Head) -> Commit:
+        """Return the commit that creates a run. A step may start one only while it owns its own run."""
+        commit, execution = self.keys.change(None, ABSENT, head), current().execution
+        return (
+            joined(commit, Commit(checks=execution.run.checks))
+            if isinstance(execution, StepExecution)
+            else commit
+        )
 
     @property
     def nodes(self) -> list[Member]:
@@ -198,10 +209,10 @@ class Runs:
 
     async def read(self, path: str) -> Head:
         """Return the state of a run; raise `NotFound` if there is none."""
-        head, _ = await self._find(path)
+        head, _ = await self.find(path)
         return head
 
-    async def _find(self, path: str) -> tuple[Head, int]:
+    async def find(self, path: str) -> tuple[Head, int]:
         """Return the state of a run, and its version."""
         entry = await self.store.get(self.keys.head(path))
         if entry is None:
@@ -210,10 +221,12 @@ class Runs:
 
     async def wait(self, path: str) -> Head:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
+        if (deadline := current().deadline) is None:
+            return await self._settled(path)
         return await within(
             self._settled(path),
-            current().deadline,
-            lambda: DeadlineExceeded(f"the run {path} has not ended in time", hint="it goes on"),
+            deadline,
+            lambda: DeadlineExceeded(f"the run {path} has not ended in time", hint="it is still running"),
         )
 
     async def _settled(self, path: str) -> Head:
@@ -224,7 +237,7 @@ class Runs:
             try:
                 with suppress(Unavailable):
                     head = await self.read(path)
-                    if head.has_ended or head.status is Status.PARKED:
+                    if head.is_settled:
                         return head
                 pause_s = max(1.0, len(self._looking) / _MOST_LOOKS_PER_S)
                 await wait_at_most(news, pause_s * (0.5 + self.entropy.random()))
@@ -241,12 +254,12 @@ class Runs:
             async for change in changes:
                 if change.value is not None and change.key == self.keys.head(path):
                     head = read_head(change.value)
-                    if head.has_ended or head.status is Status.PARKED:
+                    if head.is_settled:
                         return head
         raise AssertionError("changes never end")
 
     async def _changes(self, path: str) -> AsyncGenerator[Change, None]:
-        """Yield all changes of a run's head and of what it says of itself, from their present state on."""
+        """Yield the current head and answers of a run, and then every change to them."""
         key, failures = self.keys.head(path), 0
         while True:
             with suppress(Unavailable):
@@ -256,35 +269,35 @@ class Runs:
                         if batch.snapshot and not any(change.key == key for change in batch.changes):
                             raise _no_run(path)
                         for change in sorted(batch.changes, key=lambda change: change.key, reverse=True):
-                            yield change  # What it said last comes before its end.
+                            yield change  # The last answer comes before the end.
             failures += 1
             await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=1.0))
 
     async def query(self, path: str, query: str) -> bytes | None:
-        """Return what a run has said last under the name of a query, or None."""
-        entry = await self.store.get(self.keys.said(path))
+        """Return a run's latest answer to a query, or None."""
+        entry = await self.store.get(self.keys.answers(path))
         if entry is None:
             await self.read(path)
             return None
-        return await self._said(path, entry.value, query)
+        return await self._answer(path, entry.value, query)
 
-    async def _said(self, path: str, value: bytes, query: str) -> bytes | None:
-        said = read_said(value).get(query)
-        return None if said is None else await self.payloads(path).read(said)
+    async def _answer(self, path: str, value: bytes, query: str) -> bytes | None:
+        answer = read_answers(value).get(query)
+        return None if answer is None else await self.payloads(path).read(answer)
 
     async def follow(self, path: str, query: str) -> AsyncIterator[bytes]:
-        """Yield what a run says under the name of a query, until it has ended or is parked."""
+        """Yield a run's answers to a query, until it ends or is parked."""
         last = None
         async with aclosing(self._changes(path)) as changes:
             async for change in changes:
                 if change.value is None:
                     continue
-                if change.key == self.keys.said(path):
-                    said = await self._said(path, change.value, query)
-                    if said is not None and said != last:
-                        last = said
-                        yield said
-                elif (head := read_head(change.value)).has_ended or head.status is Status.PARKED:
+                if change.key == self.keys.answers(path):
+                    answer = await self._answer(path, change.value, query)
+                    if answer is not None and answer != last:
+                        last = answer
+                        yield answer
+                elif read_head(change.value).is_settled:
                     return
 
     async def cancel(self, path: str) -> bool:
@@ -301,14 +314,14 @@ class Runs:
             if head.pivot:
                 raise Conflict(
                     f"the run {path} cannot be cancelled after its pivot {head.pivot!r}",
-                    hint="it goes forward: if it is parked, mend the cause and resume it",
+                    hint="it can only go forward: if it is parked, fix the cause and resume it",
                 )
             return msgspec.structs.replace(head, cause=cause)
 
         return await self._hand_over(path, cancelled)
 
     async def resume(self, path: str) -> bool:
-        """Let a run go on, and return whether it was parked."""
+        """Continue a parked run, and return whether it was parked."""
         return await self._hand_over(path, lambda head: head if head.status is Status.PARKED else None)
 
     async def retry(self, path: str) -> bool:
@@ -323,13 +336,21 @@ class Runs:
                 return None
             # A new turn gives new keys to its steps: what was done under the old ones was undone.
             return msgspec.structs.replace(
-                head, cause=None, ended=0.0, turn=head.turn + 1, arguments=arguments
+                head,
+                cause=None,
+                began=0.0,
+                ended=0.0,
+                pivot="",
+                idle=True,
+                recorded=0,
+                turn=head.turn + 1,
+                arguments=arguments,
             )
 
         return await self._hand_over(path, again)
 
-    async def signal(self, path: str, name: str, value: bytes) -> None:
-        """Give a run a signal, and wake it if it waits for that one."""
+    async def signal(self, path: str, name: str, value: bytes, step: Step | None = None) -> None:
+        """Send a run a signal, and wake it if it waits for that one. The same commit records `step`."""
         if len(value) > INLINE_BYTES:
             raise TooLarge(
                 f"the signal {name!r} has {len(value)} bytes; the limit is {INLINE_BYTES}",
@@ -337,46 +358,41 @@ class Runs:
             )
         place, sealed = self.keys.mail(path), self.payloads(path).seal(value)
         async for _ in Attempts(self.entropy):
-            head, version = await self._find(path)
+            head, version = await self.find(path)
             if head.has_ended:
                 raise Conflict(f"the run {path} has ended, so it takes no signals: it is {head.status}")
             entry = await self.store.get(place)
             pending = [] if entry is None else read_signals(entry.value)
-            if sum(kind == name for kind, _ in pending) >= _MOST_SIGNALS:
-                raise Overloaded(f"the run {path} has yet to take {_MOST_SIGNALS} signals {name!r}")
-            put, unchanged = Put(place, encode([*pending, (name, sealed)])), Check(place, version_of(entry))
-            waits = head.status is Status.DUE and head.signal == name
-            commit = Commit((), (), (Check(self.keys.head(path), version),))
-            if waits:
-                due = msgspec.structs.replace(head, due=min(head.due, self.clock.time()))
-                commit = self.keys.change(head, version, due)
-            with suppress(Conflict):
-                await self.store.commit(
-                    Commit((put, *commit.puts), commit.deletes, (unchanged, *commit.checks))
+            size = len(sealed) + (0 if entry is None else len(entry.value))
+            if sum(kind == name for kind, _ in pending) >= _MOST_SIGNALS or size > _MAILBOX_BYTES:
+                raise Overloaded(
+                    f"the run {path} has yet to take {len(pending)} signals",
+                    hint=f"send {name!r} again later",
                 )
+            put, unchanged = Put(place, encode([*pending, (name, sealed)])), Check(place, version_of(entry))
+            waits = name in head.signals
+            commit = Commit((put,), (), (unchanged, Check(self.keys.head(path), version)))
+            if waits:
+                commit = joined(commit, self.keys.change(head, version, head.released(self.clock.time())))
+            if step is not None:
+                commit = joined(
+                    await step.add_to(commit), Commit((), (), step.owner.checks, step.owner.fences)
+                )
+            with suppress(Conflict):
+                await self.store.commit(commit)
                 if waits:
-                    await self._wake_somebody()
+                    await self._wake_somebody(head)
                 return
         raise Conflict(f"the run {path} changed during each attempt to give it a signal")
 
     async def _hand_over(self, path: str, change: Callable[[Head], Head | None]) -> bool:
         """Change a run and make it due now, unless `change` returns None; return whether it was changed."""
         async for _ in Attempts(self.entropy):
-            head, version = await self._find(path)
+            head, version = await self.find(path)
             changed = change(head)
             if changed is None:
                 return False
-            now = self.clock.time()
-            after = msgspec.structs.replace(
-                changed,
-                status=Status.DUE,
-                due=now,
-                owner="",
-                error="",
-                takeovers=0,
-                queued=changed.needs_place,
-            )
-            commit = self.keys.change(head, version, after)
+            commit = self.keys.change(head, version, changed.released(self.clock.time()))
             if head.has_ended:  # As long as its last owner deletes the journal, that one has the index.
                 index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
                 if await self.store.get(index) is not None:
@@ -385,18 +401,24 @@ class Runs:
                     )
             with suppress(Conflict):
                 await self.store.commit(commit)
-                await self._wake_somebody()
+                # The owner goes first, so that it interrupts its step before the undo starts.
+                if not await self._wake([node for node in self.nodes if node.id == head.owner]):
+                    await self._wake_somebody(head)
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
 
-    async def _wake_somebody(self) -> None:
-        """Tell a node that a run is due. If that fails, one finds it when it looks the next time."""
-        nodes = [each for each in self.nodes if each.state is MemberState.SERVING]
-        if nodes:
-            node = nodes[self.entropy.randbelow(len(nodes))]
+    async def _wake_somebody(self, head: Head) -> None:
+        """Tell a node that a run is due. If the message is lost, a node finds the run at its next poll."""
+        await self._wake([node for node in self.nodes if head.workflow in node.workflows])
+
+    async def _wake(self, nodes: list[Member]) -> bool:
+        """Tell one of `nodes` to look for work, and return whether it answered."""
+        if serving := [node for node in nodes if node.state is MemberState.SERVING]:
+            node = serving[self.entropy.randbelow(len(serving))]
             with suppress(CoterieError):
-                await ask(self._runtime.channels[node.address], WAKE, bool, timeout_s=1.0)
+                return await ask(self._runtime.channels[node.address], WAKE, bool, timeout_s=1.0)
+        return False
 
 
 def _no_run(path: str) -> NotFound:
-    return NotFound(f"there is no run {path}", hint="the result of a run is kept for a week")
+    return NotFound(f"there is no run {path}", hint="by default, a run is deleted a week after it ends")

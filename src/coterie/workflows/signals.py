@@ -1,4 +1,4 @@
-"""`app.signal`: what the rest of the program tells a run while it is under way."""
+"""`app.signal`: messages to runs that are in progress."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Signal(Generic[R]):
         return f"<signal {self.name}>"
 
     def encode(self, value: R) -> bytes:
-        """Return `value` as it is kept; raise `InvalidArgument` if it is of another type."""
+        """Encode `value`; raise `InvalidArgument` if it has the wrong type."""
         try:
             return self.codec.encode(self.codec.validate(value))
         except UNENCODABLE as error:

@@ -7,9 +7,10 @@ import hashlib
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from datetime import UTC, datetime
 from types import coroutine
-from typing import Any, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
 
@@ -17,8 +18,12 @@ from ..codec import UNENCODABLE, Codec, canonical, result_codec
 from ..context import CURRENT
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..resilience import Retry
-from ..runtime import Execution, Journal, Record, SelfRecording, Step
+from ..runtime import Execution, Record, SelfRecording, Step
+from .records import FOREVER_S
 from .signals import Signal
+
+if TYPE_CHECKING:
+    from .ownership import OwnedRun
 
 __all__ = [
     "Awaited",
@@ -33,10 +38,12 @@ __all__ = [
     "ask",
     "body_here",
     "gather",
+    "isolated",
     "now",
     "patched",
     "sleep",
     "step",
+    "step_here",
     "step_key",
     "wait_for",
 ]
@@ -51,33 +58,35 @@ Coro: TypeAlias = Coroutine[Any, Any, R]
 """What type checkers report if nobody awaits it."""
 
 _MOST_BRANCHES = 1000
-_LONGEST_SLEEP_S = 100 * 366 * 86400.0
+_IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
 
 class Body:
-    """What `step` and the like find in the context of a body: it numbers their calls.
+    """The context of a body, in which `step` and its siblings number their calls.
 
-    Each branch of a `gather` has its own numbers. So they do not depend on which branch is quicker.
+    Each branch of a `gather` counts separately, so positions do not depend on which branch is faster.
     """
 
-    def __init__(self, patches: Mapping[str, bool], now: float, parent: Body | None = None) -> None:
+    def __init__(
+        self, patches: Mapping[str, bool], now: float, names: set[str], answers: dict[str, bytes]
+    ) -> None:
         self.patches: Mapping[str, bool] = patches
         """Whether the run began with each patch of the workflow."""
         self.now: float = now
-        """When the last call ended that this body has awaited, in seconds since 1970."""
-        self.names: set[str] = set() if parent is None else parent.names
+        """When the body's last call ended, in seconds since 1970."""
+        self.names: set[str] = names
         """The names that the program has given to steps of the run."""
-        self.said: dict[str, bytes] = {} if parent is None else parent.said
-        """What the run says of itself, by query."""
+        self.answers: dict[str, bytes] = answers
+        """The run's answers to queries, by name."""
         self.pending: dict[str, str] = {}
         """The names of calls that were not awaited yet, by position."""
         self.prefix: str = ""
-        """What the positions begin with; nothing outside of a `gather`."""
+        """The prefix of positions; empty outside a `gather`."""
         self._calls = 0
 
     def branch(self, position: str, number: int) -> Body:
-        """Return what one branch of the `gather` at `position` finds."""
-        branch = Body(self.patches, self.now, self)
+        """Return the context for one branch of the `gather` at `position`."""
+        branch = Body(self.patches, self.now, self.names, self.answers)
         branch.prefix = f"{position}.{number:04}."
         return branch
 
@@ -89,7 +98,7 @@ class Body:
         return position
 
 
-class StepCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+class StepCall(msgspec.Struct, frozen=True, eq=False):
     """A step that the body of a workflow has called."""
 
     body: Body
@@ -104,6 +113,11 @@ class StepCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     retry: Retry | None
     timeout_s: float | None
     pivot: bool
+
+    @property
+    def is_transaction(self) -> bool:
+        """Whether the step's own commit writes its record. Without a record, such a step had no effect."""
+        return isinstance(self.function, SelfRecording)
 
 
 class SleepCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -136,7 +150,7 @@ class WaitCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
 
 class ContinueCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """A run that is to begin anew with these arguments. `workflow` is one of its versions."""
+    """A call of `continue_as_new`. `workflow` is the version to continue with."""
 
     body: Body
     position: str
@@ -154,8 +168,9 @@ class StepExecution(Execution):
     With `own`, the first change is the step itself, and its commit writes that record.
     """
 
-    def __init__(self, journal: Journal, key: str, step: str, own: Record | None = None) -> None:
-        super().__init__(journal, f"{key}/", None if own is None else Step(journal, key, own))
+    def __init__(self, run: OwnedRun, key: str, step: str, own: Record | None = None) -> None:
+        Execution.__init__(self, run.journal, f"{key}/", None if own is None else Step(run.journal, key, own))
+        self.run: OwnedRun = run
         self._of = step  # The key of the step, also in its undo.
 
     @property
@@ -174,60 +189,52 @@ def step(
     pivot: bool = False,
     name: str = "",
 ) -> Coro[R]:
-    """Do `fn(*args)` once in a run, and return its result again whenever the body runs again.
+    """Call `fn(*args)` and record the result. When the body is replayed, return the recorded result.
 
-    If `fn` is a transaction, it happens exactly once. Any other function happens at least once: its node may
-    die before the result is recorded. Changes that it makes through handles happen once, and `step_key()` is
-    the same each time.
+    A transaction takes effect exactly once. Any other function runs at least once, because its node may die
+    before the result is recorded. Its changes through handles still happen once, and `step_key()` is the same
+    on every attempt. `fn` and `undo` get copies of the arguments.
 
-    If the run fails or is cancelled later, `undo(*args)` runs. A transaction is undone only if it has
-    happened. Any other step is undone as soon as it may have had an effect: so its `undo` must be right also
-    if there was none. `retry` says how often a step that fails is tried, and `timeout_s` bounds each attempt.
-    Errors that the app declares are answers, and are not tried again.
+    If the run later fails or is cancelled, `undo(*args)` runs. A transaction is undone only if it committed.
+    Any other step is undone if it may have had an effect, so its `undo` must also be correct if it had none.
 
-    After a `pivot`, there is only a way forward. Once it has begun, the run can no longer be cancelled, and
-    nothing is undone, unless the pivot itself ends with an error that the app declares.
+    `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
+    each attempt. Errors that the app declares are raised at once, without retries.
 
-    A `name` of your own must be unique in the run.
+    A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
+    unless the pivot itself raises a declared error or certainly had no effect.
+
+    If you give the step a `name`, it must be unique within the run.
     """
     body = body_here("step(...)")
-    for function in (fn, undo):
-        if function is not None and (misfit := _misfit(function, len(args))):
-            raise InvalidArgument(f"{_name_of(function)} does not take the arguments of the step: {misfit}")
+    default_name, result = _described(fn, undo, len(args))
     if name in body.names:
         raise InvalidArgument(
             f"two steps of this run are called {name!r}", hint="give one of them another name"
         )
     if name:
         body.names.add(name)
-    name = name or _name_of(fn)
-    if timeout_s is not None and not 0 < timeout_s < _LONGEST_SLEEP_S:
+    name = name or default_name
+    if not name:
+        raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
+    if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
         raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
     if pivot and (undo is not None or body.prefix):
         raise InvalidArgument(
-            f"the step {name!r} cannot be a pivot: it has an undo, or stands in a gather",
-            hint="after a pivot, nothing is undone: let it be a step of its own",
+            f"the step {name!r} cannot be a pivot: it has an undo, or is inside a gather",
+            hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    call = StepCall(
-        body=body,
-        position=body.number(name),
-        name=name,
-        function=fn,
-        arguments=args,
-        digest=digest(name, args),
-        result=_codec_of(fn),
-        undo=undo,
-        retry=retry,
-        timeout_s=timeout_s,
-        pivot=pivot,
+    recognized = digest(name, args)
+    kept = args if undo is None else isolated(args)  # The body may change them before the undo runs.
+    return ask(
+        StepCall(body, body.number(name), name, fn, kept, recognized, result, undo, retry, timeout_s, pivot)
     )
-    return cast("Coro[R]", ask(call))
 
 
 def sleep(seconds: float) -> Coro[None]:
-    """Let the run wait. It goes on in time also if its node dies, and a long sleep costs no memory."""
+    """Pause the run. It wakes on time even if its node dies, and a long sleep uses no memory."""
     body = body_here("sleep(...) of a workflow")
-    if not 0 <= seconds <= _LONGEST_SLEEP_S:
+    if not 0 <= seconds <= FOREVER_S:
         raise InvalidArgument(f"a workflow sleeps for 0 s to 100 years, not for {seconds!r} s")
     return cast("Coro[None]", ask(SleepCall(body=body, position=body.number("sleep"), seconds=seconds)))
 
@@ -237,12 +244,12 @@ def wait_for(signal: Signal[R]) -> Coro[R]: ...
 @overload
 def wait_for(signal: Signal[R], *, timeout_s: float) -> Coro[R | None]: ...
 def wait_for(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any]:
-    """Wait until somebody sends `signal` to the run, and return the value: None after `timeout_s`.
+    """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
 
-    Signals that came earlier count as well, in their order. A run that waits costs no memory.
+    Signals that arrived earlier are returned first, in order. A waiting run uses no memory.
     """
     body = body_here("wait_for(...)")
-    if timeout_s is not None and not 0 <= timeout_s <= _LONGEST_SLEEP_S:
+    if timeout_s is not None and not 0 <= timeout_s <= FOREVER_S:
         raise InvalidArgument(f"a workflow waits for 0 s to 100 years, not for {timeout_s!r} s")
     name = f"signal {signal.name}"
     position = body.number(name)
@@ -260,10 +267,10 @@ def gather(
 @overload
 def gather(many: Iterable[Coro[R]], /) -> Coro[list[R]]: ...
 def gather(*branches: Any) -> Coro[Any]:
-    """Run steps, or coroutines that call steps, side by side, and return all results in their order.
+    """Run steps, or coroutines that call steps, concurrently, and return their results in order.
 
-    Takes up to four of them, or an iterable of up to 1,000. Waits for all, also if one fails; then raises the
-    error of the first one, by order, that has failed.
+    Takes up to four arguments, or one iterable of up to 1,000. Waits for all of them even if one fails, and
+    then raises the first error in argument order.
     """
     body = body_here("gather(...) of a workflow")
     several = len(branches) != 1 or inspect.isawaitable(branches[0])
@@ -278,12 +285,14 @@ def gather(*branches: Any) -> Coro[Any]:
 
 
 def patched(name: str) -> bool:
-    """Return whether the run began in a program that declares the patch `name`: the same whenever it runs.
+    """Return whether the patch `name` was declared when the run started. Replays get the same answer.
 
-    @app.workflow(patches=("fraud",))
-    async def checkout(order: Order) -> str:
-        if patched("fraud"):
-            await step(check_fraud, order)
+    For example:
+
+        @app.workflow(patches=("fraud",))
+        async def checkout(order: Order) -> str:
+            if patched("fraud"):
+                await step(check_fraud, order)
     """
     patches = body_here("patched(...)").patches
     if name not in patches:
@@ -294,17 +303,22 @@ def patched(name: str) -> bool:
 
 
 def now() -> datetime:
-    """Return the time at which the last step, sleep or wait ended: the same whenever the body runs again."""
+    """Return when the last step, sleep or wait ended, in UTC. Replays get the same answer."""
     return datetime.fromtimestamp(body_here("now() of a workflow").now, UTC)
 
 
 def step_key() -> str:
     """Return the idempotency key of the running step: the same at each attempt, and in its undo."""
+    return step_here("step_key()").step_key
+
+
+def step_here(what: str) -> StepExecution:
+    """Return the step that calls `what`; raise `InvalidArgument` outside a step."""
     here = CURRENT.get(None)
     execution = None if here is None else here.execution
     if not isinstance(execution, StepExecution):
-        raise InvalidArgument("step_key() is for a function that runs as a step of a workflow")
-    return execution.step_key
+        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow")
+    return execution
 
 
 @coroutine
@@ -325,21 +339,22 @@ def body_here(what: str) -> Body:
     return body
 
 
+def isolated(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return a copy of arguments. A replay skips the step, so the body must not see what a step changes."""
+    return arguments if _IMMUTABLE.issuperset(map(type, arguments)) else deepcopy(arguments)
+
+
 def _name_of(function: Any) -> str:
-    name = getattr(function, "__qualname__", None)
-    if not isinstance(name, str):
-        raise InvalidArgument(f"the step {function!r} has no name", hint='give it one: step(..., name="...")')
-    return name.rpartition("<locals>.")[2]
+    return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
 
 
-@functools.lru_cache(maxsize=4096)
 def _misfit(function: Any, count: int) -> str:
     """Return why a function cannot be called with so many arguments, or nothing."""
     called: Any = function
     if isinstance(function, SelfRecording):
         called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
     if inspect.isroutine(called):
-        with suppress(ValueError):  # One of C may have no signature.
+        with suppress(ValueError):  # A C function may have no signature.
             try:
                 inspect.signature(called, follow_wrapped=False).bind(*range(count))
             except TypeError as error:
@@ -348,13 +363,16 @@ def _misfit(function: Any, count: int) -> str:
 
 
 @functools.lru_cache(maxsize=4096)
-def _codec_of(function: Any) -> Codec[Any]:
-    """Return how the results of a function are recorded: by its annotation."""
+def _described(function: Any, undo: Any, count: int) -> tuple[str, Codec[Any]]:
+    """Check that a step and its undo take `count` arguments; return the step's name and result codec."""
+    for each in (function, undo):
+        if each is not None and (misfit := _misfit(each, count)):
+            raise InvalidArgument(f"{_name_of(each)} does not take the arguments of the step: {misfit}")
     try:
-        return result_codec(function)
+        return _name_of(function), result_codec(function)
     except InvalidConfiguration as error:
-        told = f"the result of the step {_name_of(function)!r}: {error.message}"
-        raise InvalidConfiguration(told, hint=error.hint) from error
+        why = f"the result of the step {_name_of(function)!r}: {error.message}"
+        raise InvalidConfiguration(why, hint=error.hint) from error
 
 
 def digest(what: str, arguments: Any) -> bytes:
@@ -363,6 +381,6 @@ def digest(what: str, arguments: Any) -> bytes:
         return hashlib.blake2b(canonical(arguments), digest_size=8).digest()
     except UNENCODABLE as error:
         raise InvalidArgument(
-            f"an argument of {what} cannot be recognized when the body runs again: {error}",
+            f"an argument of {what} cannot be compared when the body is replayed: {error}",
             hint="pass plain values, and open files, connections and the like in the function itself",
         ) from error

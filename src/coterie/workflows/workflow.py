@@ -1,4 +1,4 @@
-"""`@app.workflow`: how a program starts runs of a workflow, and what it can ask of them."""
+"""`@app.workflow`: how a program starts runs of a workflow, and controls them."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cas
 import msgspec
 
 from ..codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
-from ..context import current
+from ..context import current, note_failure
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
-from ..runtime import Execution, checked_function, checked_name
+from ..runtime import Execution, checked_function, checked_name, current_step
 from .body import Stuck
-from .history import fork
+from .history import fork, terminate
 from .options import OPTIONS, Options
 from .queries import Query
 from .queues import Queue
@@ -39,22 +39,22 @@ _AT_ONCE = 100
 
 
 class Handle(Generic[R]):
-    """A run of a workflow, wherever it runs."""
+    """A reference to a run of a workflow. It works on any node, and in any connected program."""
 
     def __init__(self, workflow: Workflow[..., R], id_: str) -> None:
         self.id: str = id_
         self.workflow = workflow
         self.path: str = path_of(workflow.name, id_)
-        """What commands call the run: `checkout/order-7`."""
+        """The run's name on the command line: `checkout/order-7`."""
 
     def __repr__(self) -> str:
         return f"<run {self.path}>"
 
     async def result(self) -> R:
-        """Wait for the end of the run, and return its result.
+        """Wait for the run to end, and return its result.
 
-        Raises the error that the run has failed with, `Cancelled`, `Parked` if a person has to look at it, or
-        `NotFound`. A deadline or a cancellation ends the waiting, and not the run.
+        Raises the error that the run failed with, `Cancelled`, `Parked` if it needs a person, or `NotFound`.
+        If the caller is cancelled or its deadline passes, the run continues.
         """
         runs = self.workflow.runs()
         head = await runs.wait(self.path)
@@ -64,59 +64,71 @@ class Handle(Generic[R]):
             return began.result.decode(await runs.payloads(self.path).read(head.result))
         if head.cause is not None and head.has_ended:
             raise runs.errors.from_failure(head.cause.failure)
-        raise Parked(f"the run {self.path} is parked: {head.error}", hint="mend the cause, then resume it")
+        raise Parked(f"the run {self.path} is parked: {head.error}", hint="fix the cause, then resume it")
 
     async def cancel(self) -> None:
-        """Cancel the run: undo what it has done. Does nothing if it has ended, or is being undone already.
+        """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone.
 
-        Returns before all is undone; `result()` then raises `Cancelled`. A step that is under way on another
-        node is not interrupted, but what it changes through handles is refused. Raises `Conflict` if the run
-        has reached its pivot.
+        Returns before the undo has finished; `result()` waits for that and raises `Cancelled`. A step in
+        progress is interrupted, and its writes through handles are refused. Raises `Conflict` if the run has
+        reached its pivot.
         """
-        await self.workflow.runs().cancel(self.path)
+        await _acting(self.workflow.runs().cancel(self.path))
+
+    async def terminate(self) -> None:
+        """End the run without undoing anything: the last resort if it can neither finish nor be cancelled.
+
+        Works after a pivot, and if no node knows the workflow. `result()` then raises `Cancelled`. Children
+        of the run keep running.
+        """
+        await _acting(terminate(self.workflow.runs(), self.path))
 
     async def resume(self) -> None:
-        """Let a run that is parked go on with the step at which it has stopped. Others are left alone."""
-        await self.workflow.runs().resume(self.path)
+        """Continue a parked run from the step where it stopped. Does nothing to other runs."""
+        await _acting(self.workflow.runs().resume(self.path))
 
     async def signal(self, signal: Signal[A], value: A) -> None:
-        """Tell the run something that it waits for, or will wait for, with `wait_for`.
+        """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later.
 
-        Raises `Conflict` if the run has ended. If the outcome of an error is unknown, and you send the signal
-        again, the run may get it twice.
+        Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. A step, an
+        idempotent call or an event handler sends a signal exactly once. If other code sends it again after an
+        error with an unknown outcome, the run may receive it twice.
         """
-        await self.workflow.runs().signal(self.path, signal.name, signal.encode(value))
+        runs, encoded = self.workflow.runs(), signal.encode(value)
+        step = await current_step(f"signal {signal.name} to {self.path}")
+        if step is None or step.result is None:
+            await _acting(runs.signal(self.path, signal.name, encoded, step))
 
     async def query(self, query: Query[A]) -> A | None:
-        """Return what the run shows in `query`, or None. A run that has ended still shows it."""
+        """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
         shown = await self.workflow.runs().query(self.path, query.name)
         return None if shown is None else query.codec.decode(shown)
 
     async def follow(self, query: Query[A]) -> AsyncIterator[A]:
-        """Yield what the run shows in `query`, and each change, until the run has ended or is parked.
+        """Yield the run's answer to `query` and each change, until the run ends or is parked.
 
-        Changes that follow each other quickly may come as one.
+        If changes follow each other quickly, you may see only the last one.
         """
         async for shown in self.workflow.runs().follow(self.path, query.name):
             yield query.codec.decode(shown)
 
     async def retry(self) -> None:
-        """Start a run that has failed or was cancelled again, from the beginning. Others are left alone."""
-        await self.workflow.runs().retry(self.path)
+        """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
+        await _acting(self.workflow.runs().retry(self.path))
 
     async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
-        """Start a new run that begins with what this one has done before `step`: a name or a number.
+        """Start a new run that reuses this run's results before `step`, which is a name or a number.
 
-        The new run never undoes what this one has done.
+        The new run never undoes the steps that it reuses.
         """
         runs = self.workflow.runs()
         id = id or runs.entropy.identifier()  # noqa: A001
-        await fork(runs, self.path, step, id)
+        await _acting(fork(runs, self.path, step, id))
         return Handle(self.workflow, id)
 
 
 class Workflow(Generic[P, R]):
-    """A function whose runs go on, on another node if need be, until they have ended."""
+    """A function whose runs continue until they end, on another node if necessary."""
 
     def __init__(
         self,
@@ -135,14 +147,14 @@ class Workflow(Generic[P, R]):
         if isinstance(patches, str):
             raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
         self.base: str = checked_name("a workflow", name)
-        """The name that all its versions have."""
+        """The name that all versions share."""
         self.encrypt: EncryptionKeys | None = encrypt
         self.queue: Queue | None = queue
-        """That of all runs that are started without one."""
+        """The default queue of its runs."""
         self.name: str = self.base + (f"@{version}" if version > 1 else "")
-        """With the version, unless that is 1: `checkout@2`."""
+        """Includes the version, unless that is 1: `checkout@2`."""
         self.patches: tuple[str, ...] = tuple(patches)
-        """Changes of the body that only later runs have; see `patched`."""
+        """Changes to the body that apply only to newer runs; see `patched`."""
         self._function = function
         self._signature = inspect.signature(function)
         self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
@@ -185,23 +197,23 @@ class Workflow(Generic[P, R]):
         longest_s: float = math.inf,
     ) -> Coro[Handle[A]]: ...
     async def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
-        """Start a run now, in `after_s` seconds, or `at` a time, and return its handle.
+        """Start a run now, in `after_s` seconds, or `at` a given time, and return its handle.
 
-        With a `queue`, the run begins once it has a place there. A higher `priority` goes first: from -9 to
-        9, by default 0. Runs with the same `key`, such as the name of a customer, share the `per_key` of the
-        queue, and all keys take turns.
+        With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
+        Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
+        turns.
 
-        The run can be found by its `attributes`, such as `{"customer": "ada"}`:
-        `coterie workflows shop:app --with customer=ada`.
+        `attributes`, such as `{"customer": "ada"}`, make the run searchable: `coterie workflows shop:app
+        --with customer=ada`.
 
-        There is one run for each `id`: if there was one before, you get its handle, or `KeyReused` if it has
-        other arguments. An id can be used again a week after its run has ended.
+        There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
+        differ. The id is free again once the run has been deleted, by default a week after it ends.
 
-        With `debounce_s`, a run begins once nobody has started it again with the same `id` for that time, or
-        `longest_s` after the first start. It has the arguments of the last start. A start after it has begun
-        leads to another run, so each run has an `id` of its own, which the handle knows.
+        With `debounce_s`, the run begins once nobody has started the same `id` for that long, or at the
+        latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
+        has begun creates another run, so each run gets its own id, which is in the handle.
 
-        Beside options, arguments go by position.
+        If you use options, pass the workflow's arguments by position.
         """
         return await self._start(args, options)
 
@@ -218,8 +230,8 @@ class Workflow(Generic[P, R]):
     ) -> list[Handle[A]]:
         """Start a run for each tuple of arguments, and return the handles.
 
-        `id` makes the ids of the runs from their arguments, and `key` their keys in the queue. If this fails
-        in the middle, call it again with the same arguments: it starts those that are missing.
+        `id` computes a run's id from its arguments, and `key` its key in the queue. If this fails halfway,
+        call it again with the same arguments: it starts the missing runs.
         """
         start: Any = functools.partial(
             cast("Workflow[..., A]", self).start, after_s=after_s, at=at, queue=queue, priority=priority
@@ -234,15 +246,15 @@ class Workflow(Generic[P, R]):
         return handles
 
     def handle(self, id: str) -> Handle[R]:  # noqa: A002
-        """Return the handle of a run that was started before."""
+        """Return the handle of an existing run."""
         return Handle(self, id)
 
     async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
-        said: dict[str, Any] = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
-        said["queue"] = said.get("queue") or self.queue
-        options = Options(**said)
+        chosen: dict[str, Any] = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
+        chosen["queue"] = chosen.get("queue") or self.queue
+        options = Options(**chosen)
         runs, here, id_ = self.runs(), current(), options.id
-        if "id" in said:
+        if "id" in chosen:
             path_of(self.name, id_)  # An empty one would start another run each time.
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
@@ -251,11 +263,13 @@ class Workflow(Generic[P, R]):
             id_ = self.id_here(here.execution)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
-        id_ = await runs.start(self, id_ or runs.entropy.identifier(), arguments, recognized, options)
+        id_ = await _acting(
+            runs.start(self, id_ or runs.entropy.identifier(), arguments, recognized, options)
+        )
         return Handle(self, id_)
 
     def id_here(self, execution: Execution) -> str:
-        """Return the id of the next run that code starts without one: the same when the code runs again."""
+        """Return the id for the next run that `execution` starts. It is the same on every attempt."""
         return execution.key(f"workflow {self.name}")
 
     def on_schedule(self, name: str) -> Callable[[float], Coro[Handle[R]]]:
@@ -284,16 +298,16 @@ class Workflow(Generic[P, R]):
         return start
 
     def continue_as_new(self, *args: P.args, **kwargs: P.kwargs) -> Coro[NoReturn]:
-        """End the body, and begin the same run anew with other arguments: for loops that never end.
+        """Restart the same run with new arguments and an empty journal. Use it for endless loops.
 
             return await watch.continue_as_new(day + 1)
 
-        The run forgets its steps, so it will not undo them any more. It may go on with another version of the
+        The run forgets its steps, so it can no longer undo them. It can also switch to another version of the
         workflow: `watch_better.continue_as_new(...)`.
         """
         body = body_here(f"{self.name}.continue_as_new(...)")
         if body.prefix:
-            raise InvalidArgument("continue_as_new stands in the body itself, not in a branch of a gather")
+            raise InvalidArgument("continue_as_new belongs in the body itself, not in a branch of a gather")
         given = self._bind(args, kwargs)
         call = ContinueCall(
             body=body,
@@ -334,7 +348,7 @@ class Workflow(Generic[P, R]):
         return field_finder(self.arguments.info)  # Not before a run: a model may name types that come later.
 
     def encode_result(self, value: R) -> bytes:
-        """Return the result of a run as it is kept; raise `Stuck` if it is of another type than declared."""
+        """Encode the result of a run; raise `Stuck` if it does not have the declared type."""
         try:
             encoded = self.result.encode(value)
             self.result.decode(encoded)
@@ -369,7 +383,8 @@ class Workflow(Generic[P, R]):
             plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
             if not plain or name in OPTIONS or name not in hints:
                 raise InvalidConfiguration(
-                    f"the parameter {name!r} of the workflow {self.name} must be a plain one with a type",
+                    f"the parameter {name!r} of the workflow {self.name} needs a type, "
+                    "and cannot be *args or **kwargs",
                     hint=f"it cannot be called {', '.join(sorted(OPTIONS))} either",
                 )
             default = () if parameter.default is parameter.empty else (parameter.default,)
@@ -379,3 +394,14 @@ class Workflow(Generic[P, R]):
             return codec_for(struct)
         except InvalidConfiguration as error:
             raise InvalidConfiguration(f"the workflow {self.name}: {error}") from error
+
+
+async def _acting(change: Coro[A]) -> A:
+    """Await a change of a run, and note that the calling code has had an effect, so nobody retries it."""
+    try:
+        result = await change
+    except BaseException as error:
+        note_failure(error)
+        raise
+    current().acted = True
+    return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 FILE = Path(__file__).parent / "workflow_scenarios.py"
 QUEUES = Path(__file__).parent / "queue_scenarios.py"
+OWNERSHIP = Path(__file__).parent / "ownership_scenarios.py"
 
 
 @pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
@@ -56,3 +58,10 @@ def test_a_queue_without_a_safeguard_is_found(mutant: str) -> None:
         assert any(result.verdict is Verdict.VIOLATED for result in found)
     finally:
         found.close()  # type: ignore[attr-defined]
+
+
+@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
+@pytest.mark.parametrize("name", re.findall(r"@on_nodes.*\nasync def (\w+)", OWNERSHIP.read_text()))
+def test_runs_change_hands_safely(name: str) -> None:
+    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])
+    assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"

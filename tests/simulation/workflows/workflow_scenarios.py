@@ -24,7 +24,7 @@ from coterie.runtime import Journal
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.workflows import run
+from coterie.workflows import run, waits
 
 NODES = ("a", "b", "c")
 BOOKINGS = ("flight", "hotel", "car")
@@ -264,7 +264,7 @@ def undone_forwards() -> None:
 
 def signals_missed() -> None:
     """A run that begins to wait does not notice a signal that comes at that moment."""
-    run.Check = lambda key, version: Check(f"{key} is not there", ABSENT)  # type: ignore[assignment,misc]
+    waits.Check = lambda key, version: Check(f"{key} is not there", ABSENT)  # type: ignore[assignment,misc]
 
 
 MUTANTS: dict[str, tuple[Callable[[], None], Callable[[World], Any]]] = {

@@ -59,9 +59,9 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
 @pytest.mark.parametrize(
     ("at", "replayed", "expected"),
     [
-        (head(Status.RUNNING), Replayed(open=[("000002", "charge")]), ("charge", "under way", 4.0, 5.0)),
+        (head(Status.RUNNING), Replayed(open=[("000002", "charge")]), ("charge", "in progress", 4.0, 5.0)),
         (
-            head(Status.DUE, signal="ok"),
+            head(Status.DUE, signals=("ok",)),
             Replayed(open=[("000002", "signal ok")]),
             ("signal ok", "waits", 4.0, 5.0),
         ),
@@ -69,7 +69,7 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
         (
             head(Status.RUNNING, cause=Cause("Declined", "", "", Outcome.UNKNOWN)),
             Replayed(undo=["reserve", "greet"]),
-            ("undo reserve", "under way", None, None),
+            ("undo reserve", "in progress", None, None),
         ),
     ],
 )

@@ -84,14 +84,14 @@ def declared(body: Callable[[], Awaitable[Any]]) -> Workflow[[], Any]:
 
 
 MISTAKES = {
-    declared(cancels_itself): "has raised CancelledError",
-    declared(ends_the_process): "has raised SystemExit: enough",
-    declared(raises_much): "has raised ValueError: xxx",
+    declared(cancels_itself): "raised CancelledError",
+    declared(ends_the_process): "raised SystemExit: enough",
+    declared(raises_much): "raised ValueError: xxx",
     declared(bounds_its_time): "Timeout should be used inside a task",
-    declared(hides_a_read): "has used StrongMap.* directly",
+    declared(hides_a_read): "used StrongMap.* directly",
     declared(calls_with_too_little): "double does not take the arguments of the step: missing",
     declared(cannot_undo): "undo_nothing does not take the arguments of the step: too many",
-    declared(becomes_another): "cannot begin anew as 'other'",
+    declared(becomes_another): "cannot continue as 'other'",
 }
 
 

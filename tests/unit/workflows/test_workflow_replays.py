@@ -76,7 +76,7 @@ async def recorded(folder: Path, app: App, *runs: tuple[Any, ...]) -> Path:
         handles = [await checkout.start(*given, id=str(number)) for number, given in enumerate(runs)]
         runner = checkout.runs()
         for handle in handles:
-            while not (head := await runner.read(handle.path)).has_ended and not head.signal:
+            while not (head := await runner.read(handle.path)).has_ended and not head.signals:
                 await asyncio.sleep(0.002)
         found = [await record_run(runner, handle.path) for handle in handles]
         file.write_text(RecordedRuns(app=app.name, runs=tuple(found)).to_json())
@@ -174,18 +174,18 @@ async def another_type(sku: str, cents: int) -> None:
     ("body", "says"),
     [
         (longer, ""),
-        (renamed, "checkout/0: step 2 is 'thank' now, and was 'charge' when it was done"),
-        (other_arguments, "checkout/0: step 1 is 'reserve' now, and had other arguments when it was done"),
-        (shorter, "checkout/0: step 3, 'thank', was done, and the body does not call it now: it ends"),
+        (renamed, "checkout/0: step 2 is 'thank' now, but was 'charge' when it ran"),
+        (other_arguments, "checkout/0: step 1 is 'reserve' now, but had other arguments when it ran"),
+        (shorter, "checkout/0: step 3, 'thank', is recorded, but the body skips it"),
         (
             side_by_side,
-            "checkout/0: step 1, 'reserve', was done, and .* now: it goes on with step 1.0.1, 'reserve',",
+            "checkout/0: step 1, 'reserve', is recorded, but the body skips it",
         ),
-        (without_undo, "checkout/1: step 1, 'reserve', was undone, and has no undo now"),
-        (without_cents, "checkout/2: checkout version 1 cannot go on with it: .* unknown field `cents`"),
-        (with_a_bug, "checkout/2: the body has raised KeyError: 'tea'|'cup'|'pot'"),
-        (declining, "checkout/0: it had ended well, and now fails with Declined: after all"),
-        (another_type, "checkout/0: what step 2, 'charge', has returned does not fit its type now"),
+        (without_undo, "checkout/1: step 1, 'reserve', was undone, but has no undo now"),
+        (without_cents, "checkout/2: checkout version 1 cannot continue it: .* unknown field `cents`"),
+        (with_a_bug, "checkout/2: the body raised KeyError: 'tea'|'cup'|'pot'"),
+        (declining, "checkout/0: it had succeeded, but now fails with Declined: after all"),
+        (another_type, "checkout/0: the result of step 2, 'charge', no longer fits its type"),
     ],
 )
 async def test_what_the_code_may_not_change(body: Body, says: str, tmp_path: Path) -> None:

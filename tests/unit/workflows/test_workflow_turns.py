@@ -168,7 +168,7 @@ async def test_after_its_pivot_a_run_only_goes_forward(cluster: Cluster) -> None
     assert await run.result() == "paid"
 
     refused = await order.start("tea", "card", "refused")
-    with pytest.raises(Parked, match="has failed after its pivot 'pay', so nothing is undone: Refused"):
+    with pytest.raises(Parked, match="failed after its pivot 'pay', so nothing is undone: Refused"):
         await refused.result()
     assert await sums.get("tea") == 3
 
@@ -235,7 +235,7 @@ async def test_a_run_can_begin_with_the_steps_of_another(cluster: Cluster) -> No
     failed = await order.start("cup", "refused", id="3")
     with pytest.raises(Refused):
         await failed.result()
-    with pytest.raises(Conflict, match="has gone back before 'pay': undo add"):
+    with pytest.raises(Conflict, match="has undone a step before 'pay': undo add"):
         await failed.fork("pay")
 
     assert await order.run("cup", "card", id="4") == "paid"

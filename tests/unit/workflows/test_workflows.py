@@ -291,12 +291,12 @@ async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
 @pytest.mark.parametrize(
     ("mistake", "said"),
     [
-        (lambda: asyncio.sleep(1), "awaits something at .*test_workflows.py:[0-9]+ that cannot be repeated"),
-        (lambda: stock.get("tea"), "has used StrongMap.* directly"),
-        (lambda: step(object), "is no `async def` function"),  # type: ignore[arg-type,return-value]
+        (lambda: asyncio.sleep(1), "awaits something at .*test_workflows.py:[0-9]+ that cannot be replayed"),
+        (lambda: stock.get("tea"), "used StrongMap.* directly"),
+        (lambda: step(object), "is not an `async def` function"),  # type: ignore[arg-type,return-value]
         (lambda: step(unstorable), "the result of the step 'unstorable' cannot be stored"),
         (lambda: step(wrong_type), "the result of the step 'wrong_type' cannot be stored"),
-        (lambda: step(tell, object()), "an argument of tell cannot be recognized"),  # type: ignore[arg-type]
+        (lambda: step(tell, object()), "an argument of tell cannot be compared"),  # type: ignore[arg-type]
         (lambda: step(undeclarable), "the result of the step 'undeclarable': values of type object"),
         (lambda: two_of_one_name(), "two steps of this run are called 'a'"),  # noqa: PLW0108 - it comes later
         (lambda: a_bug(), "raised KeyError"),  # noqa: PLW0108 - as well
@@ -343,7 +343,7 @@ async def test_a_step_that_is_not_awaited_is_named() -> None:
         step(tell, "never")  # type: ignore[unused-coroutine]
 
     async with declared(body) as workflow:
-        with pytest.raises(Parked, match="has called 'tell' and not awaited it"):
+        with pytest.raises(Parked, match="called 'tell' without awaiting it"):
             await workflow.run()
 
 
@@ -378,7 +378,7 @@ async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> N
         with pytest.raises(Parked, match="KeyError"):
             await run.result()
         await run.resume()
-        with pytest.raises(Parked, match="step 1 is 'tell' now, and had other arguments"):
+        with pytest.raises(Parked, match="step 1 is 'tell' now, but had other arguments"):
             await run.result()
 
 

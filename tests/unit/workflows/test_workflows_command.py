@@ -113,12 +113,12 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
         ("undo charge", "undone"),
     ]
     shown = run("show", target, "buy/13")
-    assert "parked, and waits for you: the body has raised KeyError" in shown
-    assert "cannot go on with it: it has not changed" in shown
+    assert "parked, and waits for you: the body raised KeyError" in shown
+    assert "cannot continue it: it has not changed" in shown
     assert "undo charge:\n    coterie workflows cancel" in shown
 
     Path("mended").touch()
-    assert "cannot go on" not in run("show", target, "buy/13"), "it plays the body in this program"
+    assert "cannot continue" not in run("show", target, "buy/13"), "it plays the body in this program"
     resumed = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
     assert run("resume", target, "buy/13", "buy/5", "--json") == {"resume": resumed}
     assert run("retry", target, "buy/500") == "buy/500 runs again\n"
@@ -129,6 +129,15 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     assert run("show", target, "buy/500", "--json")["result"] == "receipt 500"
     assert run(target) == "There are no such runs.\n"
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
+
+
+def test_a_run_is_terminated_without_a_node(run: Run) -> None:
+    target = "flows_for_commands.py"
+    settle(5, 13)
+    assert run("terminate", target, "--all", "--yes") == "buy/13 was terminated\n"
+    assert "buy/13 was terminated without being undone" in run("show", target, "buy/13")
+    assert [step["step"] for step in run("show", target, "buy/13", "--json")["steps"]] == ["charge"]
+    assert run("terminate", target, "buy/5") == "buy/5 was left as it is\n"
 
 
 def test_a_person_answers_a_run_that_waits(run: Run) -> None:
@@ -231,7 +240,7 @@ def test_runs_are_forked_from_a_step_once(run: Run) -> None:
     settle(5, 13, 500)
     assert run("fork", target, "buy/5", "--from-step", "charge") == "buy/5.charge has started\n"
     again = run("fork", target, "--status", "done", "--from-step", "charge", "--yes", fails=1)
-    assert "there is a run buy/5.charge already" in again
+    assert "the run buy/5.charge already exists" in again
     assert "has no steps 'refund'" in run("fork", target, "buy/5", "--from-step", "refund", fails=1)
     assert run("fork", target, "buy/5", "--from-step", "1", "--id", "new") == "buy/new has started\n"
     assert "--id is for one run" in run("fork", target, "--all", "--from-step", "1", "--id", "new", fails=2)
@@ -243,7 +252,7 @@ def test_exported_runs_are_replayed(run: Run) -> None:
     file = Path("runs.json")
     file.write_text(run("export", target))
     assert file.read_text() == run("export", target)
-    assert run("replay", target, "runs.json") == "2 of 2 recorded runs could go on with this code.\n"
+    assert run("replay", target, "runs.json") == "2 of 2 recorded runs could continue this code.\n"
     file.write_text(run("export", target, "buy/13"))
     (problem,) = run("replay", target, "runs.json", "--json", fails=1)["problems"].items()
     assert problem[0] == "buy/13"
@@ -272,5 +281,11 @@ async def test_a_note_says_what_keeps_a_run() -> None:
         assert await note(Status.RUNNING, owner=owner, began=now - 300) == "no step has ended for 5 min"
         assert "its node old is gone" in await note(Status.RUNNING, owner="x", node="old")
         assert await note(Status.DUE, due=now) == ""
-        assert await note(Status.DUE, workflow="buy@2") == "waits for a node with buy version 2"
-        assert await note(Status.DUE, queue="mails", queued=True) == "waits for a place in the queue 'mails'"
+        assert (
+            await note(Status.DUE, workflow="buy@2")
+            == "waits for a node with buy version 2: deploy that version, or terminate the run"
+        )
+        assert (
+            await note(Status.DUE, queue="mails", queued=True)
+            == "waits in the queue 'mails', which is not declared: declare it, or cancel the run"
+        )

@@ -68,7 +68,7 @@ async def _resume(runs: Runs) -> None:
 async def _are_busy(runs: Runs) -> bool:
     now = runs.clock.time()
     under_way = Filter(statuses=(Status.RUNNING, Status.DUE))
-    return bool(await find_runs(runs, under_way, limit=1, may=lambda head: head.due <= now))
+    return bool(await find_runs(runs, under_way, limit=1, may=lambda head: head.ready or head.due <= now))
 
 
 async def _why_stuck(app: App, runs: Runs, head: Head) -> Failed | None:

@@ -1,0 +1,223 @@
+"""Corner cases in which a run could do or undo too much, too little, or the wrong thing."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, gather, step, wait_for
+from coterie.context import CURRENT, Call, current
+from coterie.testing import Cluster, run_workflow
+
+app = App("sagas")
+ping = app.signal("ping", int)
+effects: list[str] = []
+once = Retry(attempts=1)
+
+
+@pytest.fixture(autouse=True)
+def _no_effects() -> None:
+    effects.clear()
+
+
+@app.error
+class Declined(Exception):
+    """The bank says no."""
+
+
+async def do(what: str) -> None:
+    if what == "declined":
+        raise Declined
+    if what.startswith("broken"):
+        raise OSError(what)
+    effects.append(what)
+
+
+async def undo(what: str) -> None:
+    effects.append(f"undo {what}")
+
+
+@app.workflow
+async def two_pivots() -> None:
+    await step(do, "reserve", undo=undo)
+    await step(do, "charge", pivot=True)
+    await step(do, "declined", pivot=True)
+
+
+async def test_a_second_pivot_that_fails_does_not_reopen_the_first() -> None:
+    async with Cluster(app, nodes=1):
+        run = await two_pivots.start()
+        with pytest.raises(Parked, match="after its pivot"):
+            await run.result()
+        await run.terminate()
+        with pytest.raises(Cancelled, match="terminated"):
+            await run.result()
+        assert effects == ["reserve", "charge"]
+        store = two_pivots.runs().store
+        keys = [entry.key.split("/")[2] for entry in (await store.scan("sagas/workflow/")).entries]
+        assert keys == ["ended", "past", "run"]
+
+
+async def take_all(items: list[str]) -> None:
+    while items:
+        effects.append(items.pop())
+
+
+@app.workflow
+async def mutates() -> None:
+    items = ["tea"]
+    await step(take_all, items, undo=take_all)
+    await step(do, f"{len(items)} left")
+    items.append("cup")
+    raise Declined
+
+
+async def test_the_body_a_step_and_its_undo_do_not_share_their_arguments() -> None:
+    with pytest.raises(Declined):
+        await run_workflow(app, mutates, crash_at="")
+    assert effects == ["tea", "1 left", "tea"]
+
+
+async def charge_once(what: str) -> None:
+    if what in effects:
+        raise Conflict("already charged")
+    effects.append(what)
+
+
+@app.workflow
+async def after_a_gather() -> None:
+    await gather(step(do, "a"), step(do, "b"))
+    try:
+        await step(charge_once, "charge", undo=undo)
+    finally:
+        raise Declined
+
+
+async def test_a_step_after_a_gather_is_undone_if_a_dead_node_may_have_done_it() -> None:
+    async def check() -> None:
+        assert "undo charge" in effects
+        effects.clear()
+
+    with pytest.raises(Declined):
+        await run_workflow(app, after_a_gather, check=check)
+
+
+@app.workflow
+async def forgetful() -> None:
+    if not effects:  # As if a new release had dropped these lines.
+        await step(do, "reserve", undo=undo)
+        raise KeyError
+
+
+@pytest.mark.parametrize("action", ["resume", "cancel"])
+async def test_a_run_does_not_end_while_its_body_skips_recorded_steps(action: str) -> None:
+    async with Cluster(app, nodes=1):
+        run = await forgetful.start()
+        with pytest.raises(Parked, match="KeyError"):
+            await run.result()
+        await getattr(run, action)()
+        with pytest.raises(Parked, match=r"step 1, 'do', is recorded.*version 1.*version=2"):
+            await run.result()
+
+
+@app.workflow
+async def reports_and_reraises() -> None:
+    try:
+        await step(do, "broken charge", retry=once)
+    except RemoteError:
+        try:  # noqa: SIM105
+            await step(do, "broken alert", retry=once)
+        except RemoteError:
+            pass
+        raise
+
+
+async def test_the_error_of_an_earlier_step_may_end_the_run() -> None:
+    with pytest.raises(RemoteError, match="broken charge"):
+        await run_workflow(app, reports_and_reraises, crash_at="")
+
+
+async def send_ping() -> None:
+    await pings_itself.handle("trial").signal(ping, 1)
+
+
+@app.workflow
+async def pings_itself() -> list[int | None]:
+    await step(send_ping)
+    return [await wait_for(ping, timeout_s=0), await wait_for(ping, timeout_s=0)]
+
+
+async def test_a_step_sends_a_signal_once_whichever_write_its_node_dies_at() -> None:
+    assert await run_workflow(app, pings_itself) == [1, None]
+
+
+async def start_late() -> None:
+    effects.append("waiting")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await two_pivots.start(id="late")
+
+
+@app.workflow
+async def stubborn() -> None:
+    await step(start_late)
+
+
+async def test_a_step_of_a_cancelled_run_cannot_start_a_child() -> None:
+    async with Cluster(app, nodes=1):
+        run = await stubborn.start()
+        while not effects:
+            await asyncio.sleep(0)
+        await run.cancel()
+        with pytest.raises(Cancelled):
+            await run.result()
+        runs = stubborn.runs()
+        assert await runs.store.get(runs.keys.head("two_pivots/late")) is None
+
+
+async def test_code_that_has_started_a_run_does_not_count_as_safe_to_retry() -> None:
+    async with Cluster(app, nodes=1):
+        call = Call("caller", current().bindings)
+        token = CURRENT.set(call)
+        await stubborn.start(after_s=3600)
+        CURRENT.reset(token)
+        assert call.acted
+
+
+async def download() -> bytes:
+    return bytes(1000)
+
+
+@app.workflow
+async def downloads() -> int:
+    return sum([len(await step(download)) for _ in range(40)])
+
+
+async def test_a_run_ends_although_its_history_is_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("ownership", "payloads"):
+        monkeypatch.setattr(f"coterie.workflows.{module}.MOST_BYTES", 35_000)
+    assert await run_workflow(app, downloads, crash_at="") == 40_000
+
+
+progress = app.query("progress", int)
+
+
+async def count_up() -> None:
+    for number in range(3):
+        await progress.report(number)
+        while str(number) not in effects:
+            await asyncio.sleep(0)
+
+
+@app.workflow
+async def counts() -> None:
+    await step(count_up)
+
+
+async def test_a_step_streams_its_progress_while_it_runs() -> None:
+    async with Cluster(app, nodes=1):
+        async for number in (await counts.start()).follow(progress):
+            effects.append(str(number))
+    assert effects == ["0", "1", "2"]
