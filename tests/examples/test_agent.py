@@ -63,4 +63,5 @@ def test_who_kills_it_and_starts_it_again_pays_nothing_twice(tmp_path: Path) -> 
                 if "paid for a search" in line:
                     process.kill()
     assert lives >= 4
-    assert len(set(paid)) == len(paid) == 11
+    assert len(set(paid)) == len(paid) <= 11  # A kill can fall between a payment and its line of output.
+    assert "all 6 of them" in paid[-1]

@@ -178,11 +178,11 @@ async def replay_run(app: App, run: RecordedRun) -> str:
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:
     """Play recorded runs against the workflows of `app`, as far as they were recorded. No step is done.
 
-        async def test_runs_under_way_survive_this_version() -> None:
+        async def test_open_runs_survive_this_version() -> None:
             await replay_workflows(app, "tests/runs.json")
 
     `coterie workflows export` writes the files. Raises `AssertionError`, which names each run that could not
-    go on with this code, its step, and what was recorded.
+    continue with this code, its step, and what was recorded.
     """
     problems = [
         f"{run.run}: {problem}"
@@ -191,4 +191,4 @@ async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:
         if (problem := await replay_run(app, run))
     ]
     if problems:
-        raise AssertionError("these runs could not go on with this code:\n" + "\n".join(problems))
+        raise AssertionError("these runs could not continue with this code:\n" + "\n".join(problems))

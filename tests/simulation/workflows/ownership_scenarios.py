@@ -12,11 +12,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+from mutation import mutate
+
 from coterie import App, Cancelled, Conflict, Parked, Retry, gather, sleep, step, wait_for
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
 from coterie.workflows import Handle, Head, Runner, Status, runner
+from coterie.workflows.keys import Keys
+from coterie.workflows.run import Run
+from coterie.workflows.waits import Waits
 
 DAY_S = 86400.0
 
@@ -70,6 +75,9 @@ class Program:
     async def waits_in_branches(self) -> int:
         return (await gather(self.sleeps(), gather(self.quick(), self.waits())))[1][1]
 
+    async def waits_first(self) -> None:
+        await gather(self.waits(), self.sleeps())
+
     async def has_a_bug(self) -> None:
         await gather(self.waits(), asyncio.sleep(1))
 
@@ -98,10 +106,22 @@ def on_nodes(count: int) -> Callable[[Client], Client]:
     return register
 
 
-def scenario(name: str) -> Callable[[World], Any]:
+MUTANTS = {
+    "retries_unchecked": (Run._backs_off, "await self.check_owned()", "pass"),
+    "wakes_unchecked": (Waits.sleep, "await run.check_owned()", "pass"),
+    "never_ready": (Keys.index, "head.ready", "False"),
+    "mailbox_ignored": (Waits.suspend, "name in signals", "False"),
+    "parents_stay": (Waits.child, "self._run.node.is_crowded", "False"),
+    "no_handover": (Runner._release, "run.head.status is Status.RUNNING", "False"),
+}
+
+
+def scenario(name: str, mutant: str = "") -> Callable[[World], Any]:
     client, count = SCENARIOS[name]
 
     async def play(world: World) -> None:
+        if mutant:
+            mutate(*MUTANTS[mutant])
         program, engine = Program(), StandIn(world)
         await engine.start()
         for number in range(count):
@@ -184,7 +204,7 @@ async def a_gather_that_only_waits_leaves_memory(world: World, program: Program)
 @on_nodes(1)
 async def a_gather_misses_no_signal_while_it_leaves_memory(world: World, program: Program) -> None:
     async def tell(number: int) -> None:
-        run = await program.run.start("waits_in_branches")
+        run = await program.run.start("waits_first")
         await asyncio.sleep(number / 10)
         await run.signal(program.go, number)
         await asyncio.sleep(10)

@@ -65,3 +65,21 @@ def test_a_queue_without_a_safeguard_is_found(mutant: str) -> None:
 def test_runs_change_hands_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
+
+
+@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
+@pytest.mark.parametrize(
+    ("mutant", "name"),
+    [
+        ("retries_unchecked", "a_replaced_owner_stops_its_step_and_starts_no_other"),
+        ("wakes_unchecked", "a_replaced_owner_stops_its_step_and_starts_no_other"),
+        ("never_ready", "a_caller_whose_clock_is_a_day_ahead_delays_nothing"),
+        ("mailbox_ignored", "a_gather_misses_no_signal_while_it_leaves_memory"),
+        ("parents_stay", "parents_that_fill_a_node_make_room_for_their_children"),
+        ("no_handover", "deployments_do_not_park_a_run_that_waits_for_its_child"),
+    ],
+)
+def test_a_careless_change_of_hands_is_found(mutant: str, name: str) -> None:
+    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name, mutant)), [Request(seed=1)])
+    assert result.verdict is not Verdict.OK
+    assert re.search("AssertionError|TimeoutError|Parked", f"{result.message}{result.detail}"), result.message

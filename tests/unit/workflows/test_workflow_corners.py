@@ -219,5 +219,5 @@ async def counts() -> None:
 async def test_a_step_streams_its_progress_while_it_runs() -> None:
     async with Cluster(app, nodes=1):
         async for number in (await counts.start()).follow(progress):
-            effects.append(str(number))
+            effects.append(str(number))  # noqa: PERF401 - the step waits for each one
     assert effects == ["0", "1", "2"]
