@@ -1,0 +1,90 @@
+"""Readers that disconnect and resume, as browsers do, get each event once and in order under every fault."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+
+import pytest
+
+from coterie import App, CoterieError, Event
+from coterie.testing.simulation import Request, Target, Verdict, Violation, World, explore_pinned
+from coterie.testing.simulation.nodes import connected, run_node
+from coterie.testing.simulation.standin import StandIn
+from coterie.topics import reading
+
+pytestmark = pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/topics")
+
+NODES, KEYS, EVENTS = ("a", "b"), "adg", 25
+
+
+async def resuming(world: World) -> None:
+    app, engine = App("news"), StandIn(world)
+    posts = app.topic("posts", tuple[str, int], key=lambda post: post[0], partitions=2)
+    reading._PAGE = 2  # Readers often fall behind the cache. A universe has a process of its own.
+
+    async def publish(key: str) -> None:
+        number = 0
+        while number < EVENTS:
+            with suppress(CoterieError):
+                await posts.publish((key, number), id=f"{key}{number}")
+                number += 1
+            await asyncio.sleep(random.choice((0.01, 2.0)))
+
+    async def read(pause_s: float) -> None:
+        positions, expected = [reading.Position(0)] * 2, dict.fromkeys(KEYS, 0)
+        while min(expected.values()) < EVENTS:
+            with suppress(CoterieError, TimeoutError):
+                async with (
+                    asyncio.timeout(random.expovariate(0.5)),
+                    posts.binding().tail.reader(positions) as reader,
+                ):
+                    while True:
+                        event = await reader.next()
+                        if not isinstance(event, Event) or event.value[1] != expected[event.key]:
+                            raise Violation(f"{event} instead of {expected}", promise="a reader resumes")
+                        expected[event.key] += 1
+                        positions = list(reader.positions)
+            await asyncio.sleep(random.uniform(0, pause_s))
+
+    async def clients() -> None:
+        # The idle reader keeps the cache alive.
+        async with connected(engine, app), asyncio.timeout(600), posts.binding().tail.reader("latest"):
+            await asyncio.gather(*map(publish, KEYS), *map(read, (0.1, 0.1, 10.0)))
+
+    await engine.start()
+    for name in NODES:
+        await world.start(name, run_node, engine, app)
+    await world.start("clients", clients)
+    await asyncio.sleep(1)
+    async with world.storm(25.0, hosts=[*NODES, engine.name]):
+        await asyncio.sleep(25.0)
+    for name in NODES:
+        world.revive(name)
+    await world.wait("clients")
+    world.check_processes()
+
+
+async def with_a_cache_that_hides_its_evictions(world: World) -> None:
+    add = reading._Cache.add
+
+    def broken(cache: reading._Cache, *arguments: object) -> None:
+        add(cache, *arguments)
+        cache.first = 0
+
+    reading._Cache.add = broken
+    await resuming(world)
+
+
+def test_readers_resume_under_faults() -> None:
+    for result in explore_pinned(
+        Target(f"{__file__}:resuming"), [Request(seed=n) for n in range(12)], jobs=1
+    ):
+        assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
+
+
+def test_a_broken_cache_is_noticed() -> None:
+    target = Target(f"{__file__}:with_a_cache_that_hides_its_evictions")
+    results = list(explore_pinned(target, [Request(seed=n) for n in range(3)], jobs=1))
+    assert any("instead of" in result.message for result in results)
