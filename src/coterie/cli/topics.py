@@ -108,7 +108,8 @@ async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> tu
     facts, began = await facts_of(runtime, topic), clock.monotonic()
     if interval_s:
         await asyncio.sleep(interval_s)
-        facts = with_rates(facts, await facts_of(runtime, topic), clock.monotonic() - began)
+        later = await facts_of(runtime, topic)
+        facts = await with_rates(topic.binding(), facts, later, clock.monotonic() - began)
     return facts, dead
 
 
@@ -119,7 +120,7 @@ def _rows(facts: TopicFacts, dead: int) -> Iterator[tuple[Cell, ...]]:
         yield *topic, "-", "", "", "", ""
     for group in facts.groups:
         nodes = len({each.node for each in group.partitions} - {None})
-        behind = _behind(group, sum(each.expired for each in group.partitions))
+        behind = _behind(group, any(each.expired for each in group.partitions))
         yield *topic, group.group, *behind, _rate(group.handled_per_s), str(nodes) if nodes else _NOBODY
         topic = ("",) * len(topic)
 
@@ -129,8 +130,8 @@ def _partition_row(group: GroupFacts, facts: PartitionFacts) -> tuple[Cell, ...]
     return group.group, *numbers, *_behind(facts, facts.expired), facts.node or _NOBODY
 
 
-def _behind(facts: GroupFacts | PartitionFacts, expired: int) -> tuple[Cell, Cell]:
-    lag = (f"{facts.lag:,} ({expired:,} expired)", "red") if expired else f"{facts.lag:,}"
+def _behind(facts: GroupFacts | PartitionFacts, expired: bool) -> tuple[Cell, Cell]:
+    lag = (f"{facts.lag:,} (more have expired)", "red") if expired else f"{facts.lag:,}"
     return lag, "-" if facts.oldest_s is None else span(facts.oldest_s)
 
 

@@ -76,6 +76,8 @@ class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     durability: Durability
     scope: Scope
+    sparse_offsets: bool = False
+    """Whether many offsets are unused, so that the distance between two is no count of records."""
     max_record_bytes: int = 1024 * 1024
     """The limit for the value, key and headers of one record together."""
     max_append_records: int = 1000

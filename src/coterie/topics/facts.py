@@ -35,13 +35,16 @@ class PartitionFacts(msgspec.Struct, frozen=True, kw_only=True):
     partition: int
     offset: int
     """The group has handled all events below this offset."""
+    position: int
+    open: int
+    """It has also handled those below `position`, except for this many."""
     end: int
     lag: int
-    """How many events it has yet to handle. Gaps between offsets count, too."""
+    """How many events it has yet to handle."""
     oldest_s: float | None
     """The age of the oldest of them."""
-    expired: int
-    """How many of them retention has already deleted."""
+    expired: bool
+    """Whether retention has deleted events that the group has not handled."""
     node: str | None
 
 
@@ -81,7 +84,7 @@ async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
         oldest_s = max((each.oldest_s for each in found if each.oldest_s is not None), default=None)
         lag = sum(each.lag for each in found)
         groups.append(GroupFacts(group=group, lag=lag, oldest_s=oldest_s, partitions=found))
-    events = sum(each.next - each.first for each in bounds)
+    events = sum([await publisher.count(at, each.first, each.next) for at, each in enumerate(bounds)])
     return TopicFacts(topic=topic.name, events=events, partitions=bounds, groups=groups)
 
 
@@ -95,37 +98,37 @@ async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition:
         declared = runtime.app.declared(Subscription).get(unit)
         cursor = Cursor(await start_of(log, *where, "earliest" if declared is None else declared.start))
     bounds = await log.bounds(*where)
-    lag = cursor.lag(bounds.next)
+    still_open = cursor.lag(cursor.position)
+    lag = still_open + await publisher.count(partition, max(cursor.position, bounds.first), bounds.next)
     oldest = (await log.read(*where, cursor.committed, limit=1)).records if lag else ()
     owner = await store.get(keys.owner(unit, partition))
     names = {each.id.encode(): each.name for each in runtime.block(MembershipBlock).members}
     return PartitionFacts(
         partition=partition,
         offset=cursor.committed,
+        position=cursor.position,
+        open=still_open,
         end=bounds.next,
         lag=lag,
         oldest_s=round(max(0.0, runtime.ports.clock.time() - oldest[0].time), 3) if oldest else None,
-        expired=max(0, bounds.first - cursor.position),
+        expired=cursor.committed < bounds.first,
         node=None if owner is None else names.get(owner.value, owner.value.decode()),
     )
 
 
-def with_rates(before: TopicFacts, after: TopicFacts, seconds: float) -> TopicFacts:
+async def with_rates(
+    publisher: Publisher, before: TopicFacts, after: TopicFacts, seconds: float
+) -> TopicFacts:
     """Return `after` with the rates since `before`, which is `seconds` older."""
-
-    def rate(earlier: int, later: int) -> float:
-        return round(max(0, later - earlier) / seconds, 1)
-
-    def handled(group: GroupFacts) -> int:
-        return sum(each.end - each.lag for each in group.partitions)
-
-    earlier = {each.group: handled(each) for each in (*after.groups, *before.groups)}
-    groups = [
-        msgspec.structs.replace(each, handled_per_s=rate(earlier[each.group], handled(each)))
-        for each in after.groups
-    ]
-    published = rate(*(sum(each.next for each in facts.partitions) for facts in (before, after)))
-    return msgspec.structs.replace(after, published_per_s=published, groups=groups)
+    earlier, groups = {each.group: each for each in before.groups}, []
+    for group in after.groups:
+        handled = 0
+        for old, new in zip(earlier.get(group.group, group).partitions, group.partitions, strict=False):
+            handled += await publisher.count(new.partition, old.position, new.position) + old.open - new.open
+        groups.append(msgspec.structs.replace(group, handled_per_s=round(max(0, handled) / seconds, 1)))
+    ends = enumerate(zip(before.partitions, after.partitions, strict=False))
+    published = sum([await publisher.count(at, old.next, new.next) for at, (old, new) in ends])
+    return msgspec.structs.replace(after, published_per_s=round(published / seconds, 1), groups=groups)
 
 
 class LagMetrics:

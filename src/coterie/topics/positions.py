@@ -13,11 +13,13 @@ from ..ports import Log
 if TYPE_CHECKING:
     from .topic import Topic
 
-__all__ = ["Start", "checked_start", "find_time", "parse_start", "start_of"]
+__all__ = ["Start", "checked_start", "count_events", "find_time", "parse_start", "start_of"]
 
 Start: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[int, int]
 """Where reading begins: at the oldest event, after the latest, at a time, at the same offset in every
 partition, or at an offset for each partition. A partition that is not named begins at its oldest event."""
+
+_SAMPLE = 2000
 
 
 def checked_start(start: Start, topic: Topic[Any]) -> Start:
@@ -46,6 +48,19 @@ async def start_of(log: Log, topic: str, partition: int, start: Start) -> int:
     if isinstance(start, str):
         return bounds.first if start == "earliest" else bounds.next
     return min(bounds.next, start if isinstance(start, int) else start.get(partition, bounds.first))
+
+
+async def count_events(log: Log, topic: str, partition: int, start: int, end: int) -> int:
+    """Return how many events lie between two offsets. With sparse offsets, a large count is an estimate."""
+    if start >= end or not log.guarantees.sparse_offsets:
+        return max(0, end - start)
+    segment = await log.read(topic, partition, start, limit=_SAMPLE)
+    offsets = [each.offset for each in segment.records if each.offset < end]
+    if not offsets or segment.next_offset >= end:
+        return len(offsets)
+    following = (await log.read(topic, partition, segment.next_offset, limit=1)).records
+    covered = min(end, following[0].offset if following else end) - offsets[0]
+    return round(len(offsets) * (end - offsets[0]) / covered)
 
 
 async def find_time(log: Log, topic: str, partition: int, time: float) -> int:

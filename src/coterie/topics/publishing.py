@@ -21,7 +21,8 @@ from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
-from .progress import read_cursor
+from .positions import count_events
+from .progress import Cursor, read_cursor
 from .reading import Tail
 from .subscription import Subscription
 
@@ -195,14 +196,17 @@ class Publisher:
 
     # For readers.
 
+    async def count(self, partition: int, start: int, end: int) -> int:
+        """Return about how many events lie between two offsets."""
+        return await count_events(self.log, self.name, partition, start, end)
+
     async def lag(self, subscription: Subscription[Any]) -> int:
         """Return how many events a group has yet to handle, about."""
 
         async def lag(partition: int) -> int:
             bounds = await self.log.bounds(self.name, partition)
             entry = await self._store.get(self._keys.cursor(subscription.name, partition))
-            if entry is None:
-                return bounds.next - bounds.first
-            return read_cursor(entry.value).lag(bounds.next)
+            cursor = Cursor(bounds.first) if entry is None else read_cursor(entry.value)
+            return cursor.lag(cursor.position) + await self.count(partition, cursor.position, bounds.next)
 
         return sum(await asyncio.gather(*map(lag, range(self._topic.partitions))))

@@ -175,6 +175,7 @@ class Reader(Generic[E]):
         self._key = key
         self._partition = -1
         self._page: deque[Stored] = deque()
+        self._page_end = 0
         self._ahead = {at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset}
 
     async def next(self, *, wait: bool = True) -> Event[E] | Gap | None:
@@ -210,7 +211,9 @@ class Reader(Generic[E]):
                 found = event_of(await topic.decoded(record), topic.name, partition, stored)
             except InvalidArgument as error:
                 found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
-        self.positions[partition] = position.after(self._page.popleft())
+        number = position.after(self._page.popleft()).number
+        # Past unused offsets, too: retention must not seem to have deleted something there.
+        self.positions[partition] = Position(self._page[0].offset if self._page else self._page_end, number)
         return found
 
     async def _fetch(self) -> Gap | None:
@@ -224,7 +227,7 @@ class Reader(Generic[E]):
                 if first:
                     self.positions[partition] = Position(first, number)
                     return Gap(partition, f"retention has deleted the offsets {offset} to {first - 1}")
-                self._page.extend(segment.records)
+                self._page, self._page_end = deque(segment.records), segment.next_offset
                 if not segment.records:
                     self.positions[partition] = Position(max(offset, segment.next_offset), number)
                 if segment.next_offset <= offset:  # A replica does not have them yet.

@@ -41,7 +41,7 @@ async def plan_rewind(subscription: Subscription[Any], partition: int, start: St
     publisher = subscription.topic.binding()
     bounds = await publisher.log.bounds(publisher.name, partition)
     offset = max(bounds.first, await start_of(publisher.log, publisher.name, partition, start))
-    return Rewind(partition, offset, max(0, bounds.next - offset))
+    return Rewind(partition, offset, await publisher.count(partition, offset, bounds.next))
 
 
 async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) -> None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from coterie import App, CoterieError, Event
-from coterie.testing.simulation import Request, Target, Verdict, Violation, World, explore_pinned
+from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
 from coterie.topics import reading
@@ -42,8 +42,8 @@ async def resuming(world: World) -> None:
                 ):
                     while True:
                         event = await reader.next()
-                        if not isinstance(event, Event) or event.value[1] != expected[event.key]:
-                            raise Violation(f"{event} instead of {expected}", promise="a reader resumes")
+                        assert isinstance(event, Event), event
+                        assert event.value[1] == expected[event.key], f"{event.value} instead of {expected}"
                         expected[event.key] += 1
                         positions = list(reader.positions)
             await asyncio.sleep(random.uniform(0, pause_s))

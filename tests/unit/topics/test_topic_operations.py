@@ -146,7 +146,7 @@ async def test_a_stuck_event_shows_in_lag_age_rates_and_metrics() -> None:
         await numbers.publish_many(range(10))
         while await audit.lag() != 1:
             await asyncio.sleep(0.05)
-        facts = with_rates(before, await facts_of(node.runtime, numbers), 2)
+        facts = await with_rates(numbers.binding(), before, await facts_of(node.runtime, numbers), 2)
         assert (facts.published_per_s, facts.groups[0].handled_per_s) == (5, 4.5)
         (partition,) = facts.groups[0].partitions
         assert (partition.offset, partition.end, partition.lag, partition.node) == (2, 10, 1, node.name)

@@ -51,6 +51,7 @@ class NatsSubject:
             scope=Scope.NETWORK,
             max_append_records=1,
             max_partitions=1,
+            sparse_offsets=True,
         )
 
     @property

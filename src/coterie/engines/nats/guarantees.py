@@ -44,6 +44,7 @@ def guarantees(*, replicas: int, synced: bool) -> tuple[StoreGuarantees, LogGuar
         engine="nats",
         durability=durability,
         scope=Scope.NETWORK,
+        sparse_offsets=True,
         max_record_bytes=512 * 1024,
         max_partitions=64,
         notes=notes,

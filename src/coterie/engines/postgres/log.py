@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...errors import Conflict, CorruptData, NotFound, Outcome, TooLarge, Unavailable
+from ...errors import Conflict, CorruptData, Outcome, TooLarge, Unavailable
 from ...ports.log import (
     Bounds,
     LogGuarantees,
@@ -211,19 +211,16 @@ class PostgresLog:
     async def wait(self, topic: str, partition: int, offset: int) -> None:
         self._check()
         id_, bounds = await self._bounds(topic, partition)
-        while bounds.next <= max(offset, bounds.first):
+        if bounds.next <= max(offset, bounds.first):
             appended = asyncio.ensure_future(
                 self._engine.poller.wait_record((topic, partition), id_, clamp_offset(offset))
             )
             try:
                 await asyncio.wait({appended, self._closed}, return_when=asyncio.FIRST_COMPLETED)
                 self._check()
-                appended.result()
+                appended.result()  # The poller has seen the record, in the topic with this id.
             finally:
                 appended.cancel()
-            now, bounds = await self._bounds(topic, partition)
-            if now != id_:
-                raise NotFound(f"the topic {topic!r} was deleted and created again")
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         self._check()

@@ -53,6 +53,8 @@ class RedisLog:
         self._follower = follower
         self._guarantees = guarantees
         self._closed = False
+        self._uids: dict[str, bytes] = {}
+        """The id that each topic last had. It saves `wait` a round trip."""
 
     @property
     def guarantees(self) -> LogGuarantees:
@@ -92,20 +94,21 @@ class RedisLog:
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
         offset, uid = clamp_offset(offset), b""
+        validate_partition(topic, partition)
         while True:
             self._check()
             await self._follower.follow()
-            answer = await self._run(scripts.BOUNDS, topic, partition)
-            if uid and answer[3] != uid:
-                raise NotFound(f"the topic {topic!r} was deleted and created again")
-            uid = answer[3]
             # Before the end is read, so that no record is missed that comes after that.
-            appended = self._follower.readers.add(uid + b"/%d" % partition)
+            expected = self._uids.get(topic, b"")
+            appended = self._follower.readers.add(expected + b"/%d" % partition)
             try:
-                answer = await self._run(scripts.BOUNDS, topic, partition)
-                if answer[3] == uid:
-                    if int(answer[2]) > max(offset, int(answer[1])):
-                        return
+                _, first, end, found = await self._run(scripts.BOUNDS, topic, partition)
+                if uid and found != uid:
+                    raise NotFound(f"the topic {topic!r} was deleted and created again")
+                uid = self._uids[topic] = found
+                if int(end) > max(offset, int(first)):
+                    return
+                if uid == expected:
                     await appended
             finally:
                 appended.cancel()
