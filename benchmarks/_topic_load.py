@@ -45,6 +45,8 @@ class Load:
         self.published = 0
         self.settled: Callable[[], Awaitable[None]] | None = None
         """Waits for work that a candidate does after its handler has returned. That time counts."""
+        self.verified: Callable[[], Awaitable[None]] | None = None
+        """Checks the results after a round. That time does not count."""
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, asyncio.Future[float]] = {}
 
@@ -79,4 +81,6 @@ class Load:
             if self.settled is not None:
                 await self.settled()
         took_s, cpu_s, count = time.perf_counter() - began, time.process_time() - began_cpu, len(latencies_s)
+        if self.verified is not None:
+            await asyncio.wait_for(self.verified(), _PATIENCE_S)
         return Sample.of(count / took_s, latencies_s), Sample(cpu_s / count * 1e6)

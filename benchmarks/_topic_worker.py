@@ -10,6 +10,7 @@ For each input line `IN_FLIGHT SECONDS`, it writes a line with what it measured.
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 from contextlib import AsyncExitStack
 
@@ -19,13 +20,15 @@ from coterie import App, Transaction
 from coterie.node import Node, NodeConfig
 
 from ._harness import loop_factory
-from ._topic_load import PARTITIONS, Load, Order, Publish
+from ._topic_load import KEYS, PARTITIONS, Load, Order, Publish, order
 from ._topic_peers import FOLDER, PEERS
 
 __all__ = ["ONCE", "OURS"]
 
 ONCE = "effects once"
 OURS = ("coterie", ONCE)
+_LAST = 16
+"""A round ends when so many of its last events are committed. They cover all partitions."""
 
 
 async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
@@ -41,14 +44,21 @@ async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
         txn.put(counts, event.key, await txn.get(counts, event.key, 0) + 1)
         load.handled(event)
 
-    async def committed() -> None:
+    async def committed(number: int) -> None:
+        while await counts.get(order(number).key, 0) < math.ceil(number / KEYS):  # noqa: ASYNC110
+            await asyncio.sleep(0.002)
+
+    async def settled() -> None:
+        await asyncio.gather(*map(committed, range(load.published, 0, -1)[:_LAST]))
+
+    async def verified() -> None:
         while (total := sum([item.value async for item in counts.scan()])) != load.published:
             assert total < load.published, "an event was counted twice"
             await asyncio.sleep(0.005)
 
     if once:
         orders.subscribe(group="bench")(count)
-        load.settled = committed
+        load.settled, load.verified = settled, verified
     else:
         orders.subscribe(group="bench")(handle)
     node = Node(app, NodeConfig(engine=store or load.url, log=load.url, http="off"))

@@ -98,8 +98,8 @@ async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition:
         declared = runtime.app.declared(Subscription).get(unit)
         cursor = Cursor(await start_of(log, *where, "earliest" if declared is None else declared.start))
     bounds = await log.bounds(*where)
-    still_open = cursor.lag(cursor.position)
-    lag = still_open + await publisher.count(partition, max(cursor.position, bounds.first), bounds.next)
+    unread = await publisher.count(partition, max(cursor.position, bounds.first), bounds.next)
+    lag = cursor.unfinished + unread
     oldest = (await log.read(*where, cursor.committed, limit=1)).records if lag else ()
     owner = await store.get(keys.owner(unit, partition))
     names = {each.id.encode(): each.name for each in runtime.block(MembershipBlock).members}
@@ -107,7 +107,7 @@ async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition:
         partition=partition,
         offset=cursor.committed,
         position=cursor.position,
-        open=still_open,
+        open=cursor.unfinished,
         end=bounds.next,
         lag=lag,
         oldest_s=round(max(0.0, runtime.ports.clock.time() - oldest[0].time), 3) if oldest else None,

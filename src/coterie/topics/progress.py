@@ -61,9 +61,10 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         parked = {key: rest for key, rest in self.parked.items() if rest.offset < end}
         return Cursor(min(self.position, end), still_open, self.number, parked)
 
-    def lag(self, end: int) -> int:
-        """Return about how many events are not done, if the partition ends at the offset `end`."""
-        return max(0, end - self.position) + len(self.open) + sum(each.count for each in self.parked.values())
+    @property
+    def unfinished(self) -> int:
+        """About how many events below `position` are not done."""
+        return len(self.open) + sum(each.count for each in self.parked.values())
 
 
 read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "the progress of a group")

@@ -207,6 +207,6 @@ class Publisher:
             bounds = await self.log.bounds(self.name, partition)
             entry = await self._store.get(self._keys.cursor(subscription.name, partition))
             cursor = Cursor(bounds.first) if entry is None else read_cursor(entry.value)
-            return cursor.lag(cursor.position) + await self.count(partition, cursor.position, bounds.next)
+            return cursor.unfinished + await self.count(partition, cursor.position, bounds.next)
 
         return sum(await asyncio.gather(*map(lag, range(self._topic.partitions))))

@@ -6,6 +6,7 @@ writes. If the transaction itself fails, none of the batch was applied.
 
 from __future__ import annotations
 
+import functools
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -46,6 +47,8 @@ _ROWS = 8
 failed does not fit into the memory for it (64 KiB), and SQLite creates a temporary file each time."""
 _PUT_ONE = _PUT.format(_ROW)
 _PUT_ROWS = _PUT.format(", ".join([_ROW] * _ROWS))
+_RECORDS = 16
+"""How many records one statement appends. After each statement, the writer has to wait for the GIL."""
 _VERSION = "SELECT version FROM kv WHERE key = ?"
 _COUNT = "SELECT count(*) FROM kv WHERE key >= ? AND key < ?"
 _MAX_VERSIONS = 8192
@@ -404,11 +407,11 @@ class Applier:
         place = (self._topic(operation.topic, operation.partition), operation.partition)
         offset: int = self._ends[place]
         now = self._clock.time()
-        rows = [
-            (*place, offset + index, now, _encode(record)) for index, record in enumerate(operation.records)
-        ]
-        self._sql.executemany("INSERT INTO records VALUES (?, ?, ?, ?, ?)", rows)
-        following: int = offset + len(rows)
+        blobs = list(map(_encode, operation.records))
+        for start in range(0, len(blobs), _RECORDS):
+            part = blobs[start : start + _RECORDS]
+            self._execute(_append_statement(len(part)), (*place, offset + start, now, *part))
+        following: int = offset + len(blobs)
         self._execute("UPDATE bounds SET next = ? WHERE topic = ? AND partition = ?", (following, *place))
         self._ends[place] = following
         self._applied.appended[operation.topic, operation.partition] = following
@@ -424,3 +427,11 @@ class Applier:
             "UPDATE bounds SET first = max(first, ?) WHERE topic = ? AND partition = ?", (before, *place)
         )
         return 0
+
+
+@functools.cache
+def _append_statement(count: int) -> str:
+    """Return the statement that takes a topic, a partition, the first offset, a time and `count` records."""
+    rows = ", ".join(f"({index}, ?)" for index in range(count))
+    # OR FAIL needs no statement journal. Any error rolls back the whole transaction anyway.
+    return f"INSERT OR FAIL INTO records SELECT ?, ?, ? + column1, ?, column2 FROM (VALUES {rows})"  # noqa: S608
