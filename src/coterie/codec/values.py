@@ -165,6 +165,14 @@ class Codec(Generic[T]):
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
         return value
 
+    def encode_valid(self, value: T) -> bytes:
+        """Return `encode(validate(value))`, without encoding an object twice."""
+        if type(value) is not self.type or not self.has_objects:
+            return self.encode(self.validate(value))
+        encoded = self.encode(value)
+        self.decode(encoded)
+        return encoded
+
     def validate(self, value: object) -> T:
         """Return `value` as the codec's type; raise `InvalidArgument` unless `decode` would return it.
 

@@ -150,7 +150,9 @@ def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> No
         if type(record.key) is not str:
             raise InvalidArgument(f"a record's key must be a str, not {record.key!r}")
         size = len(record.value)
-        if record.key:
+        if record.key.isascii() and "\0" not in record.key:  # Almost every key, and it needs no call.
+            size += len(record.key)
+        else:
             validate_key(record.key, guarantees.max_record_bytes)
             size += len(record.key.encode())
         for name, text in record.headers:

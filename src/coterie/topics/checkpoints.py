@@ -12,6 +12,8 @@ import hashlib
 import logging
 from collections.abc import Sequence
 
+import msgspec
+
 from ..background import backoff_s
 from ..errors import Conflict, Fenced
 from ..ports.log import Stored
@@ -26,7 +28,7 @@ from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .subscription import Subscription
 
-__all__ = ["Checkpoint", "done_step", "execution_of", "open_journal", "outage_pause_s"]
+__all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal", "outage_pause_s"]
 
 _log = logging.getLogger("coterie.topics")
 
@@ -56,12 +58,31 @@ def done_step(journal: Journal, events: Sequence[Stored]) -> Step:
     return Step(journal, _key(journal, events), Record("event", b"", offsets))
 
 
-def execution_of(journal: Journal, events: Sequence[Stored], *, commits: bool = False) -> Execution:
-    """Return the execution for one call of a handler. If it `commits`, its first step ends the events."""
-    prefix = f"{_key(journal, events)}/"
-    if len(events) > 1:  # Another batch may end with the same event, and must not get this one's results.
-        prefix += hashlib.blake2b(encode([each.offset for each in events]), digest_size=8).hexdigest()
-    return Execution(journal, prefix, done_step(journal, events) if commits else None)
+class EventExecution(msgspec.Struct, gc=False):
+    """The `Execution` of one call of a handler. It is built at the first step, which many never make."""
+
+    journal: Journal
+    events: Sequence[Stored]
+    commits: bool = False
+    """Whether the first step is the handler's transaction, which ends the events."""
+    _built: Execution | None = None
+
+    async def step(self, name: str) -> Step:
+        """Return the next step."""
+        return await self._build().step(name)
+
+    def key(self, target: str) -> str:
+        """Return the idempotency key for the next call to `target`."""
+        return self._build().key(target)
+
+    def _build(self) -> Execution:
+        if self._built is None:
+            journal, events = self.journal, self.events
+            prefix = f"{_key(journal, events)}/"
+            if len(events) > 1:  # Another batch may end with the same event, and must not get these results.
+                prefix += hashlib.blake2b(encode([each.offset for each in events]), digest_size=8).hexdigest()
+            self._built = Execution(journal, prefix, done_step(journal, events) if self.commits else None)
+        return self._built
 
 
 class Checkpoint:

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 
 from ..background import Background
 from ..errors import CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
-from .checkpoints import Checkpoint, execution_of, outage_pause_s
+from .checkpoints import Checkpoint, EventExecution, outage_pause_s
 from .delegation import delegate
 from .fetching import Fetcher
 from .groups import Ownership
@@ -85,8 +85,12 @@ class _Worker(msgspec.Struct, eq=False):
     """A task that calls the handler on the node at `address`."""
 
     address: str
-    lanes: Mapping[Lane, int] | None = None
-    """While the handler runs: how many events of each lane it has."""
+    lane: Lane | None = None
+    """While the handler runs: the lane of its event, or the first lane of its batch."""
+    batch: Mapping[Lane, int] | None = None
+    """How many events of each lane the batch has."""
+    events: Sequence[Stored] = ()
+    generation: int = 0
     began: float = 0.0
     interrupted: Exception | None = None
     """Why the handler was cancelled."""
@@ -209,7 +213,7 @@ class _Session:
         slots = self._slots
         for address in (_HERE, *self._assistants()):
             free = self._subscription.concurrency - slots[address]
-            for _ in range(min(free, 1 + 8 * slots[address], len(self.progress.ready))):
+            for _ in range(min(free, max(1, slots[address] ** 2), len(self.progress.ready))):
                 worker = _Worker(address)
                 self._workers[worker] = self._loop.create_task(self._work(worker), name="coterie-handler")
                 slots[address] += 1
@@ -218,26 +222,80 @@ class _Session:
             self._loop.call_soon(self._start_workers)
 
     async def _work(self, worker: _Worker) -> None:
-        """Handle events until none is ready, or the turn is over."""
-        progress, subscription, time = self.progress, self._subscription, self._loop.time
-        batches = subscription.batches
+        """Handle events until none is ready, one fails, or the turn is over."""
         try:
-            if batches and progress.ready and not progress.ready[0].alone:
-                await self._linger()
-            while self._has_work():
-                worker.began = time()
-                self._turn_ends = self._turn_ends or worker.began + _TURN_S
-                if worker.began > self._turn_ends and not worker.address:
-                    break
-                lanes = progress.take_batch(subscription.most) if batches else {progress.ready.popleft(): 1}
-                if not await self._handle(worker, lanes) or batches or worker.address:
-                    break
+            if (failure := await self._attempt(worker)) is not None:
+                await self._recover(worker, failure)
         except Exception as error:  # noqa: BLE001 - `run` raises it
             self._end(error)
         finally:
             del self._workers[worker]
             self._slots[worker.address] -= 1
             self._dispatch()
+
+    async def _attempt(self, worker: _Worker) -> Exception | None:
+        """Let a worker call the handler, and return the handler's error if there is one."""
+        try:
+            if self._subscription.batches or worker.address:
+                await self._handle_once(worker)
+            else:
+                await self._handle_each(worker)
+        except asyncio.CancelledError as cancelled:
+            if self.finishing or worker.lane is None:
+                raise
+            self._workers[worker].uncancel()
+            failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
+            failure.__cause__ = cancelled  # Its traceback shows where the handler was.
+            return failure
+        except Exception as error:  # noqa: BLE001 - the program's own code runs here
+            return error
+        return None
+
+    async def _handle_each(self, worker: _Worker) -> None:
+        """Handle one event after the other on this node. This is the hot path."""
+        progress, owner, shared, journal = self.progress, self._owner, self._shared, self._checkpoint.journal
+        call, time, handled = self._handler.call, self._loop.time, 0
+        try:
+            while progress.ready and not (self.finishing or worker.interrupted or (shared and shared.closed)):
+                worker.began, worker.generation = time(), owner.version
+                if worker.began > self._turn_ends:
+                    if self._turn_ends:
+                        return
+                    self._turn_ends = worker.began + _TURN_S
+                lane = worker.lane = progress.ready.popleft()
+                events = worker.events = (lane.events[lane.staged],)
+                if shared is not None and shared.accepts(lane):
+                    await shared.call(owner.partition, lane)
+                else:
+                    await call(
+                        owner.partition, EventExecution(journal, events, self._commits), lane.failures + 1
+                    )
+                    progress.done(lane)
+                    handled += 1
+                    if shared is not None:
+                        shared.group.forget()
+                progress.release(lane)
+        finally:
+            self._handler.count("handled", handled)
+
+    async def _handle_once(self, worker: _Worker) -> None:
+        """Handle one batch, or let an assistant handle one event."""
+        progress, owner = self.progress, self._owner
+        if progress.ready and not progress.ready[0].alone:
+            await self._linger()
+        if not self._has_work():
+            return
+        batch = worker.batch = progress.take_batch(self._subscription.most)
+        lane = worker.lane = next(iter(batch))
+        events = worker.events = [event for each, count in batch.items() for event in each.events[:count]]
+        events.sort(key=attrgetter("offset"))
+        worker.began, worker.generation = self._loop.time(), owner.version
+        if worker.address:
+            await delegate(worker.address, owner, self._checkpoint, events, lane.failures + 1)
+        else:
+            execution = EventExecution(self._checkpoint.journal, events, self._commits)
+            await self._handler.call(owner.partition, execution, lane.failures + 1)
+        self._done(batch)
 
     async def _linger(self) -> None:
         """Wait until a batch is full, for up to `within_s`."""
@@ -248,43 +306,6 @@ class _Session:
                     self._changed.clear()
                     await self._changed.wait()
 
-    async def _handle(self, worker: _Worker, lanes: Mapping[Lane, int]) -> bool:
-        """Call the handler with the next events of `lanes`; return whether it has succeeded."""
-        lane, shared, generation = next(iter(lanes)), self._shared, self._owner.version
-        if len(lanes) == 1:
-            events = lane.events[lane.staged : lane.staged + lanes[lane]]
-        else:
-            events = [event for each, count in lanes.items() for event in each.events[:count]]
-            events.sort(key=attrgetter("offset"))
-        worker.lanes = lanes
-        try:
-            if shared is not None and not worker.address and shared.accepts(lane):
-                await shared.call(self._owner.partition, lane)
-                self.progress.release(lane)
-            else:
-                await self._call(worker.address, events, lane.failures + 1)
-                self._done(lanes)
-        except asyncio.CancelledError as cancelled:
-            if self.finishing:
-                raise
-            self._workers[worker].uncancel()
-            failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
-            failure.__cause__ = cancelled  # Its traceback shows where the handler was.
-        except Exception as error:  # noqa: BLE001 - the program's own code runs here
-            failure = error
-        else:
-            return worker.interrupted is None
-        finally:
-            worker.lanes = None
-        await self._recover(worker.address, lanes, events, failure, generation)
-        return False
-
-    def _call(self, address: str, events: Sequence[Stored], attempt: int) -> Coroutine[Any, Any, None]:
-        if address:
-            return delegate(address, self._owner, self._checkpoint, events, attempt)
-        execution = execution_of(self._checkpoint.journal, events, commits=self._commits)
-        return self._handler.call(self._owner.partition, events, attempt, execution)
-
     def _done(self, lanes: Mapping[Lane, int]) -> None:
         progress = self.progress
         for lane, count in lanes.items():
@@ -292,30 +313,24 @@ class _Session:
                 progress.done(lane)
             progress.release(lane)
             self._handler.count("handled", count)
-        if self._shared is not None:
-            self._shared.group.forget()
 
     # Failures.
 
-    async def _recover(
-        self,
-        address: str,
-        lanes: Mapping[Lane, int],
-        events: Sequence[Stored],
-        error: Exception,
-        generation: int,
-    ) -> None:
-        """Decide what becomes of events whose handler has raised `error`."""
-        lane, rerun = next(iter(lanes)), isinstance(error, Rerun)
+    async def _recover(self, worker: _Worker, error: Exception) -> None:
+        """Decide what becomes of the events whose handler has raised `error`."""
+        lane, worker.lane = worker.lane, None
+        if lane is None:
+            raise error
+        lanes, events, rerun = worker.batch or {lane: 1}, worker.events, isinstance(error, Rerun)
         if self._shared is not None and not rerun:
             await self._shared.flushed()
             rerun = lane.events[0] is not events[0]  # An earlier event of the key has not committed.
         if await self._checkpoint.resolve(events, error):
             self._done(lanes)
-        elif rerun or (isinstance(error, Fenced) and generation != self._owner.version):
+        elif rerun or (isinstance(error, Fenced) and worker.generation != self._owner.version):
             self._release(lanes)
         elif isinstance(error, OUTAGES):
-            self._wait_out(address, lanes, error)
+            self._wait_out(worker.address, lanes, error)
         elif len(events) > 1:
             _log.warning("%s: a batch failed; retrying each event alone: %r", self._subscription.name, error)
             for each, count in lanes.items():
@@ -375,11 +390,11 @@ class _Session:
 
     def _supervise(self, worker: _Worker, task: asyncio.Task[None]) -> None:
         """Cancel a handler whose time is up, and let other keys pass a slow one."""
-        if worker.lanes is None:
+        if worker.lane is None:
             return
         subscription, took_s = self._subscription, self._loop.time() - worker.began
         if took_s >= _TICK_S and not subscription.batches:
-            self.progress.stuck.update((lane.key, lane) for lane in worker.lanes)
+            self.progress.stuck[worker.lane.key] = worker.lane
         if took_s >= subscription.timeout_s:
             if worker.interrupted is not None:
                 _log.error("%s: a handler ignores its cancellation, and blocks its key", subscription.name)

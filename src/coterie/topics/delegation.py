@@ -15,7 +15,7 @@ from ..errors import Fenced, Outcome, Unavailable
 from ..ports.log import Stored
 from ..ports.store import Check, Fence
 from ..runtime import Runtime, ask
-from .checkpoints import Checkpoint, execution_of, open_journal
+from .checkpoints import Checkpoint, EventExecution, open_journal
 from .groups import Ownership
 from .handling import OUTAGES, Handler, Undecodable, printable
 from .keys import Keys
@@ -57,9 +57,9 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
 
     async def handle(task: _Task) -> _Result:
         journal = open_journal(runtime.ports.store, keys.done(subscription.name, task.partition), task)
-        execution = execution_of(journal, task.events, commits=subscription.transaction is not None)
+        execution = EventExecution(journal, task.events, commits=subscription.transaction is not None)
         try:
-            await handler.call(task.partition, task.events, task.attempt, execution)
+            await handler.call(task.partition, execution, task.attempt)
         except Exception as error:  # noqa: BLE001 - the owner decides what becomes of the event
             kinds = (name for name, kind in _ERRORS.items() if isinstance(error, kind))
             outcome = "outage" if isinstance(error, OUTAGES) else next(kinds, "failed")

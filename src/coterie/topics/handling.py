@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,10 +18,13 @@ from ..errors import DeadlineExceeded, InvalidArgument, Outcome, Overloaded, Una
 from ..membership import MembershipBlock
 from ..ports.log import Record, Stored
 from ..ports.store import Put
-from ..runtime import Execution, Operation, Runtime
+from ..runtime import Operation, Runtime
 from ..telemetry import Counter
 from .events import NUMBER, ONLY, event_of
 from .subscription import Subscription
+
+if TYPE_CHECKING:
+    from .checkpoints import EventExecution
 
 __all__ = ["OUTAGES", "Delivery", "Handler", "Undecodable"]
 
@@ -60,27 +63,26 @@ class Handler:
         """Count events as `handled`, `failed`, `dead` or `lost`."""
         self._counter.add((self.subscription.name, what), events)
 
-    async def call(
-        self, partition: int, events: Sequence[Stored], attempt: int, execution: Execution | None
-    ) -> None:
+    def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
         """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
         if self.observed:
-            with self.operation(partition, events, attempt):
-                await self._function(self.enter(partition, events, attempt, execution))
-        else:
-            await self._function(self.enter(partition, events, attempt, execution))
+            return self._call_observed(partition, execution, attempt)
+        return self._function(self.enter(partition, execution, attempt))
+
+    async def _call_observed(self, partition: int, execution: EventExecution, attempt: int) -> None:
+        with self.operation(partition, execution.events, attempt):
+            await self._function(self.enter(partition, execution, attempt))
 
     def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
         """Return the operation that observers see for one call of the handler."""
         delivery = Delivery(self.subscription, partition, events, attempt)
         return self._runtime.operations.begin("handle", self.subscription.name, delivery)
 
-    def enter(
-        self, partition: int, events: Sequence[Stored], attempt: int, execution: Execution | None
-    ) -> Any:
+    def enter(self, partition: int, execution: EventExecution, attempt: int) -> Any:
         """Let the current task run within `execution`, and return the argument for the handler."""
         runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
         CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
+        events = execution.events
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in events]

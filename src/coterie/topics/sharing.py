@@ -17,7 +17,7 @@ from ..errors import Conflict
 from ..ports.log import Stored
 from ..runtime import Operation, Runtime
 from ..state import GroupMember, NeedsOwnCommit, Transactional, TransactionGroup
-from .checkpoints import Checkpoint, done_step, execution_of, outage_pause_s
+from .checkpoints import Checkpoint, EventExecution, done_step, outage_pause_s
 from .handling import OUTAGES, Handler
 from .progress import Lane, Progress
 
@@ -70,10 +70,10 @@ class SharedCommits:
         handler, txn = self._handler, self.group.begin()
         events = (lane.events[lane.staged],)
         operation = handler.operation(partition, events, 1).__enter__() if handler.observed else None
-        execution = execution_of(self._checkpoint.journal, events)
+        execution = EventExecution(self._checkpoint.journal, events)
         try:
             try:
-                await txn.run(handler.subscription.handler, handler.enter(partition, events, 1, execution))
+                await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1))
             except Exception as error:
                 if await self._is_failure(error, txn):
                     raise

@@ -17,7 +17,7 @@ from ..ports.log import Record
 from ..ports.store import Put, validate_key
 from ..runtime import checked_name
 from .events import Event, escaped
-from .formats import Format, Json, MessagePack, when_ready
+from .formats import Format, Json, MessagePack, Pending, when_ready
 from .positions import checked_start
 from .subscription import Options, Start, Subscribing, Subscription
 
@@ -69,6 +69,7 @@ class Topic(Generic[E]):
         url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
         self.format: Format = unbound.bind(self.codec, url.scheme, url.path.strip("/") or name)
         self.has_keys: bool = key is not None or bool(at)
+        self._native = type(self.format) is MessagePack and not at
         self._key = key
         self._subscribe = subscribe
         self.holds_dead_letters: bool = False
@@ -124,7 +125,10 @@ class Topic(Generic[E]):
         `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
         topic, the event `None` is a tombstone.
         """
-        outgoing = await when_ready(self.outgoing, event, key, headers)
+        try:
+            outgoing = self.outgoing(event, key, headers)
+        except Pending:
+            outgoing = await when_ready(self.outgoing, event, key, headers)
         await self.binding().publish(outgoing, id, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
@@ -135,9 +139,13 @@ class Topic(Generic[E]):
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
         try:
-            checked = self.codec.validate(event)
-            tombstone = checked is None and self.at
-            value, own = (b"", dict([TOMBSTONE])) if tombstone else self.format.encode(self.codec, checked)
+            own: Mapping[str, str] = {}
+            if self._native:
+                value = self.codec.encode_valid(event)
+            elif (checked := self.codec.validate(event)) is None and self.at:
+                value, own = b"", dict([TOMBSTONE])
+            else:
+                value, own = self.format.encode(self.codec, checked)
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
         if len(value) > _MOST_BYTES:
@@ -155,10 +163,12 @@ class Topic(Generic[E]):
             )
         if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
             validate_key(key, _MOST_BYTES)
-        return Record(value, key, _merged(own, headers) if headers else tuple(own.items()))
+        return Record(value, key, _merged(own, headers) if headers else (*own.items(),))
 
     def decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
+        if self._native:
+            return self.codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:
             try:
                 return self.codec.validate(None)

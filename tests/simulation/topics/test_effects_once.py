@@ -41,6 +41,7 @@ class Pipeline:
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
+        self.counts = kind not in {"blind", "unordered"}
         self.app = app = App("post")
         self.total, self.lists = app.map("total", int), app.map("lists", list[int])
         self.first = app.topic("first", int, key=lambda number: str(number % KEYS), partitions=1)
@@ -50,7 +51,9 @@ class Pipeline:
             self.first.subscribe_many(most=4, **options)(self.batch)
         else:
             handler = self.plain if kind == "plain" else self.transaction
-            self.first.subscribe(ordered=kind != "unordered", concurrency=3, **options)(handler)
+            self.first.subscribe(
+                ordered=kind != "unordered", concurrency=1 if kind == "unordered" else 3, **options
+            )(handler)
 
         @self.second.subscribe(group="note")
         async def note(number: int, txn: Transaction) -> None:
@@ -61,7 +64,7 @@ class Pipeline:
             txn.put(self.lists, "dead", [*await txn.get(self.lists, "dead", []), number])
 
     async def transaction(self, number: int, txn: Transaction) -> None:
-        if self.kind != "blind":  # Without a read, no conflict hides a missing safeguard.
+        if self.counts:  # Without a read, no conflict hides a missing safeguard.
             txn.put(self.total, "all", await txn.get(self.total, "all", 0) + 1)
         txn.publish(self.second, number)
         await self.work(fails=number == POISON)
@@ -93,7 +96,7 @@ class Pipeline:
         seen = await self.lists.get("seen", [])
         assert sorted(seen) == expected
         assert await self.lists.get("dead") == [POISON]
-        if self.kind != "blind":
+        if self.counts:
             assert await self.total.get("all") == len(expected)
         if self.kind != "unordered":
             assert sorted(seen, key=lambda each: each % KEYS) == sorted(
