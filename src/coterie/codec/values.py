@@ -167,10 +167,11 @@ class Codec(Generic[T]):
 
     def encode_valid(self, value: T) -> bytes:
         """Return `encode(validate(value))`, without encoding an object twice."""
-        if type(value) is not self.type or not self.has_objects:
+        if type(value) is not self.type:
             return self.encode(self.validate(value))
         encoded = self.encode(value)
-        self.decode(encoded)
+        if self.has_objects:
+            self.decode(encoded)
         return encoded
 
     def validate(self, value: object) -> T:

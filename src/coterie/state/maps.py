@@ -304,9 +304,8 @@ class StrongMap(Generic[V]):
 
         It keeps the fields of the `former` entry that only a later version of the program knows.
         """
-        checked = self._validate(value)
         try:
-            written = self._encode(checked)
+            written = self.codec.encode_valid(value)
         except UNENCODABLE as error:
             raise self._unencodable(error) from error
         return written if former is None else self._unknown.keep(former.value, written)

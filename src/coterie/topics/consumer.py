@@ -381,8 +381,6 @@ class _Session:
     def _tick(self) -> None:
         self._ticker = None
         self._save_due.set()
-        if self._shared is not None:
-            self._shared.group.forget()
         for worker, task in self._workers.items():
             self._supervise(worker, task)
         if self.progress.count:

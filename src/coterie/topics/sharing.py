@@ -24,6 +24,8 @@ from .progress import Lane, Progress
 __all__ = ["Rerun", "SharedCommits"]
 
 _MAX_SKIPPED = 10_000
+_CACHE_S = 5.0
+"""After so long without a commit, handlers read from the Store again."""
 
 
 class Rerun(Conflict):
@@ -55,6 +57,7 @@ class SharedCommits:
         """The lanes with staged events."""
         self._operations: list[Operation] = []
         self._staged, self._ended = asyncio.Event(), asyncio.Event()
+        self._waiting = 0
         self._skip = self._next_skip = 0
         """So many events do not try to share: a handler that needed its own commit probably will again."""
 
@@ -81,16 +84,31 @@ class SharedCommits:
                 raise Rerun("the handler runs again, with a commit of its own") from error
             if operation is not None:
                 operation.progress(txn)
-            while self.closed or (self._lanes and not self.group.fits(txn)):
-                self.closed = True
-                await self.flushed()
+            if self._waiting or not self._has_room(txn):
+                await self._wait_for_room(txn)
             self._stage(lane, events[0], txn)
         except BaseException as error:
+            if not isinstance(error, Rerun) or lane.alone:
+                self.group.forget()  # What it has read would stay there, since no commit counts it.
             if operation is not None:
                 operation.__exit__(type(error), error, None)
             raise
         if operation is not None:
             self._operations.append(operation)
+
+    def _has_room(self, txn: GroupMember) -> bool:
+        return not self.closed and (not self._lanes or self.group.fits(txn))
+
+    async def _wait_for_room(self, txn: GroupMember) -> None:
+        if self._waiting and not self.closed:
+            await asyncio.sleep(0)  # Those who waited for the last commit go first.
+        self._waiting += 1
+        try:
+            while not self._has_room(txn):
+                self.closed = True
+                await self.flushed()
+        finally:
+            self._waiting -= 1
 
     async def _is_failure(self, error: Exception, txn: GroupMember) -> bool:
         """Return whether the handler would also have raised `error` in a transaction of its own."""
@@ -118,7 +136,12 @@ class SharedCommits:
         """Commit what is staged, until cancelled."""
         failures = 0
         while True:
-            await self._staged.wait()
+            idle = asyncio.get_running_loop().call_later(_CACHE_S, self.group.forget)
+            try:
+                await self._staged.wait()
+            finally:
+                idle.cancel()
+            await asyncio.sleep(0)  # Workers that are ready to run still join.
             self.closed = True
             events = [event for lane in self._lanes for event in lane.events[: lane.staged]]
             events.sort(key=attrgetter("offset"))
