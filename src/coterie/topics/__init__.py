@@ -1,6 +1,6 @@
 """Topics: events that are kept, and given to each group of subscribers.
 
-The events are in the Log. How far each group has come is in the Store, so that an event, what its handler
+The events are in the Log. The progress of each group is in the Store, so that an event, what its handler
 writes and what it publishes are one commit, whatever engine has the Log.
 """
 

@@ -2,7 +2,7 @@
 
 group/plan/<group>/<topic>              which member is to work on each partition
 group/owner/<group>/<topic>/<partition> the member that does; it ends with the member's lease
-cursor/<group>/<topic>/<partition>      how far the group has come
+cursor/<group>/<topic>/<partition>      the progress of the group
 done/<group>/<topic>/<partition>/...    events beyond that whose handlers have committed
 out/<topic>/<partition>/<time>/<id>     events that a commit has published, on their way to the Log
 later/<topic>/<partition>/<time>/<id>   events that are to be published later
@@ -38,7 +38,7 @@ class Keys:
         return f"{self.owners}{unit}/{partition:04}"
 
     def cursor(self, unit: str, partition: int) -> str:
-        """Return the key of how far a group has come."""
+        """Return the key of a group's cursor."""
         return f"{self.cursors}{unit}/{partition:04}"
 
     def done(self, unit: str, partition: int) -> str:

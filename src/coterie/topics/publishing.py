@@ -18,6 +18,7 @@ from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime
 from ..state.fencing import commit_fenced, commit_step
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
+from .events import with_header
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
@@ -37,6 +38,7 @@ IDS_S = 86400.0
 _MAX_CHUNK_BYTES = 4 * 1024 * 1024
 """So much of `publish_many` is in memory at a time."""
 _MAX_COMMIT_EVENTS = 100
+_SMALL_BYTES = 16 * 1024
 
 
 class Publication(msgspec.Struct, frozen=True):
@@ -146,6 +148,8 @@ class Publisher:
     # Straight to the Log.
 
     def _queue(self, record: Record) -> Appender:
+        if len(record.value) > _SMALL_BYTES:  # Here, or the Log would refuse all events of the same append.
+            validate_records((record,), self.log.guarantees)
         partition = self.partition_of(record.key)
         appender = self._appenders.get(partition)
         if appender is None:
@@ -172,9 +176,8 @@ class Publisher:
         """Return the write that publishes an event, and its partition. `wake` that after the commit."""
         if self._mismatch:
             raise self._wrong_partitions(self._mismatch)
-        validate_records(
-            (event,), self.log.guarantees
-        )  # A record that the Log refuses would block the relay.
+        # With room for the headers that it will get: a record that the Log refuses would block the relay.
+        validate_records((with_header(event, id_, " " * 64),), self.log.guarantees)
         partition = self.partition_of(event.key)
         return self.outbox.put(partition, event, after_s, id_), partition
 

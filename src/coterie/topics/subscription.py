@@ -45,7 +45,7 @@ class Options(TypedDict, Generic[E], total=False):
 
 
 class Subscribing(Protocol[E_co]):
-    """Makes a handler a subscriber. With a `txn`, what it writes and publishes happens once an event."""
+    """Makes a handler a subscriber. With a `txn`, what it writes and publishes is one commit."""
 
     @overload
     def __call__(self, handler: Callable[[E_co], Awaitable[None]], /) -> Subscription[Any]: ...

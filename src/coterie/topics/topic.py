@@ -120,7 +120,9 @@ class Topic(Generic[E]):
 
         If an event with the same `id` was published within the last day, this does nothing. With `after_s`,
         subscribers get it so many seconds later. If the outcome of an error is unknown, and you publish
-        again without an `id`, subscribers may get the event twice.
+        again without an `id`, subscribers may get the event twice. In a handler, a workflow step or an
+        idempotent call, it is published once however often that code runs. Raises `Overloaded` if too many
+        events wait for the engine.
 
         `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
         topic, the event `None` is a tombstone.

@@ -18,7 +18,12 @@ from coterie.context import current
 from coterie.errors import InvalidConfiguration
 from coterie.node import connect
 from coterie.ports.log import Record
-from coterie.topics import TopicBlock, outbox, progress
+from mutation import mutate
+from coterie.ports.store import Commit, Put
+from coterie.topics.events import encode
+from coterie.topics.relay import Relay
+from coterie.state import GroupMember
+from coterie.topics import delegation, TopicBlock, outbox, progress
 
 TWICE = Retry(attempts=2)
 
@@ -366,6 +371,52 @@ async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: p
 
 
 @virtual
+async def test_an_assistant_whose_answer_is_lost_has_handled_its_event() -> None:
+    app, numbers, seen = declare()
+    copies = app.topic("copies", int, partitions=1)
+    events = collect(copies)
+
+    @numbers.subscribe(group="g", ordered=False, concurrency=1)
+    async def handle(number: int, txn: Transaction) -> None:
+        await asyncio.sleep(1 if current().node == "post-2" else 2)
+        txn.publish(copies, number)
+        seen.append(current().node)
+
+    async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(2)
+        await cluster.add()
+        cluster.once("/done/", ("killed", 0))
+        await numbers.publish_many(range(2))
+        await asyncio.sleep(20)
+    assert (seen, sorted(values(events))) == (["post-2", "post-1"], [0, 1])
+
+
+@virtual
+async def test_the_relay_keeps_the_order_of_events_that_are_committed_between_two_pages() -> None:
+    app, numbers, _ = declare(lambda _: "one")
+    events = collect(numbers)
+    async with FaultyCluster(app) as cluster:
+        prefix, scan = "post/topic/out/numbers/0000/", cluster.store.scan
+
+        async def put(key: str, number: int) -> None:
+            await cluster.store.commit(Commit((Put(prefix + key, encode(numbers.outgoing(number))),)))
+
+        async def interrupted(start: str, **options: Any) -> Any:
+            if start == prefix and options.get("after"):
+                cluster.store.scan = scan
+                await put("0/from a slow clock", 1001)
+                await put("2/from a fast clock", 1002)
+            return await scan(start, **options)
+
+        await asyncio.sleep(1)
+        for number in range(1001):
+            await put(f"1/{number}", number)
+        cluster.store.scan = interrupted
+        await until(lambda: len(events) == 1003)  # Nobody wakes the relay: the sweep finds them.
+    assert values(events) == list(range(1003))
+
+
+@virtual
 async def test_a_bad_key_fails_only_its_own_publisher() -> None:
     app, numbers, _ = declare(chr)
     async with FaultyCluster(app):
@@ -399,3 +450,19 @@ async def test_idle_partitions_cost_nothing() -> None:
 def test_options_that_make_no_sense_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfiguration, match=message):
         collect(declare()[1], **options)
+
+
+@pytest.mark.parametrize(
+    ("function", "old", "new", "test"),
+    [
+        (Relay._waiting, " if each.version <= newest", "", test_the_relay_keeps_the_order_of_events_that_are_committed_between_two_pages),
+        (delegation.delegate, "checkpoint.expect(events)", "pass", test_an_assistant_whose_answer_is_lost_has_handled_its_event),
+        (GroupMember.is_current, "if self._reads:", "if False:", test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt),
+        (TopicBlock.leave, "await self.drain(0.0)", "pass", functools.partial(test_a_shutdown_redelivers_nothing_that_was_done, drain_s=None)),
+    ],
+)
+def test_a_broken_safeguard_is_caught(function: Any, old: str, new: str, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(function, "__code__", function.__code__)
+    mutate(function, old, new)
+    with pytest.raises(AssertionError):
+        test()

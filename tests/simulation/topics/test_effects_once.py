@@ -180,6 +180,7 @@ MUTANTS: dict[str, tuple[str, Any, str, str]] = {
         'if "/" not in key[start:]',
         "if False",
     ),
+    "records of parked events are deleted": ("blind", Checkpoint._covered, "offset not in parked", "True"),
     "records of open events are deleted": ("plain", Checkpoint._covered, "set(cursor.open)", "()"),
     "the cursor passes open events": ("blind", Progress.cursor, "tuple(offsets)", "()"),
     "the cursor passes parked events": ("blind", Progress.cursor, "dict(self.parked)", "{}"),
