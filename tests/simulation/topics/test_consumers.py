@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from mutation import mutate
 from simulation.topics.virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Topic, Transaction, Unavailable
@@ -18,12 +19,12 @@ from coterie.context import current
 from coterie.errors import InvalidConfiguration
 from coterie.node import connect
 from coterie.ports.log import Record
-from mutation import mutate
 from coterie.ports.store import Commit, Put
+from coterie.state import GroupMember
+from coterie.topics import TopicBlock, delegation, outbox, progress
+from coterie.topics.checkpoints import Checkpoint
 from coterie.topics.events import encode
 from coterie.topics.relay import Relay
-from coterie.state import GroupMember
-from coterie.topics import delegation, TopicBlock, outbox, progress
 
 TWICE = Retry(attempts=2)
 
@@ -371,7 +372,33 @@ async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: p
 
 
 @virtual
-async def test_an_assistant_whose_answer_is_lost_has_handled_its_event() -> None:
+async def test_parked_events_that_were_handled_stay_so_when_two_owners_die() -> None:
+    app, numbers, _ = declare(lambda _: "one")
+    counts, mended = app.map("counts", int), asyncio.Event()
+
+    @numbers.subscribe(group="g")
+    async def handle(number: int, txn: Transaction) -> None:
+        await mended.wait()
+        txn.put(counts, "all", await txn.get(counts, "all", 0) + 1)
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(2100))
+        await asyncio.sleep(5)
+        cluster.once("/cursor/", ("slow", 100))  # The first owner handles them, and cannot save its cursor.
+        mended.set()
+        await asyncio.sleep(5)
+        cluster.log.read = lambda *_, **__: asyncio.Event().wait()  # The second does not get to read them.
+        await cluster.replace()
+        await asyncio.sleep(5)
+        del cluster.log.read
+        await cluster.replace()
+        await asyncio.sleep(5)
+        assert (await counts.get("all"), await handle.lag()) == (2100, 0)
+
+
+@pytest.mark.parametrize("fault", ["killed", "lost"])
+@virtual
+async def test_an_assistant_whose_answer_is_lost_has_handled_its_event(fault: str) -> None:
     app, numbers, seen = declare()
     copies = app.topic("copies", int, partitions=1)
     events = collect(copies)
@@ -385,7 +412,7 @@ async def test_an_assistant_whose_answer_is_lost_has_handled_its_event() -> None
     async with FaultyCluster(app) as cluster:
         await asyncio.sleep(2)
         await cluster.add()
-        cluster.once("/done/", ("killed", 0))
+        cluster.once("/done/", (fault, 0))
         await numbers.publish_many(range(2))
         await asyncio.sleep(20)
     assert (seen, sorted(values(events))) == (["post-2", "post-1"], [0, 1])
@@ -455,13 +482,47 @@ def test_options_that_make_no_sense_are_refused(options: dict[str, Any], message
 @pytest.mark.parametrize(
     ("function", "old", "new", "test"),
     [
-        (Relay._waiting, " if each.version <= newest", "", test_the_relay_keeps_the_order_of_events_that_are_committed_between_two_pages),
-        (delegation.delegate, "checkpoint.expect(events)", "pass", test_an_assistant_whose_answer_is_lost_has_handled_its_event),
-        (GroupMember.is_current, "if self._reads:", "if False:", test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt),
-        (TopicBlock.leave, "await self.drain(0.0)", "pass", functools.partial(test_a_shutdown_redelivers_nothing_that_was_done, drain_s=None)),
+        (
+            Relay._waiting,
+            " if each.version <= newest",
+            "",
+            test_the_relay_keeps_the_order_of_events_that_are_committed_between_two_pages,
+        ),
+        (
+            delegation.delegate,
+            "checkpoint.expect(events)",
+            "pass",
+            functools.partial(test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="killed"),
+        ),
+        (
+            delegation.delegate,
+            "result.records",
+            "()",
+            functools.partial(test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="lost"),
+        ),
+        (
+            Checkpoint._covered,
+            "offset not in parked",
+            "True",
+            test_parked_events_that_were_handled_stay_so_when_two_owners_die,
+        ),
+        (
+            GroupMember.is_current,
+            "if self._reads:",
+            "if False:",
+            test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt,
+        ),
+        (
+            TopicBlock.leave,
+            "await self.drain(0.0)",
+            "pass",
+            functools.partial(test_a_shutdown_redelivers_nothing_that_was_done, drain_s=None),
+        ),
     ],
 )
-def test_a_broken_safeguard_is_caught(function: Any, old: str, new: str, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_broken_safeguard_is_caught(
+    function: Any, old: str, new: str, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(function, "__code__", function.__code__)
     mutate(function, old, new)
     with pytest.raises(AssertionError):

@@ -180,7 +180,6 @@ MUTANTS: dict[str, tuple[str, Any, str, str]] = {
         'if "/" not in key[start:]',
         "if False",
     ),
-    "records of parked events are deleted": ("blind", Checkpoint._covered, "offset not in parked", "True"),
     "records of open events are deleted": ("plain", Checkpoint._covered, "set(cursor.open)", "()"),
     "the cursor passes open events": ("blind", Progress.cursor, "tuple(offsets)", "()"),
     "the cursor passes parked events": ("blind", Progress.cursor, "dict(self.parked)", "{}"),
@@ -213,12 +212,6 @@ MUTANTS: dict[str, tuple[str, Any, str, str]] = {
         "",
     ),
     "an assistant commits under no generation": ("unordered", delegation.delegate, "owner.checks", "()"),
-    "an assistant's lost answer is taken for a failure": (
-        "unordered",
-        delegation.delegate,
-        "checkpoint.journal.keys.update(result.records)",
-        "pass",
-    ),
     "a failed batch is given up as one": ("batch", _Session._recover, "len(events) > 1", "False"),
 }
 

@@ -75,7 +75,7 @@ async def check_restored_log(*, saved: bool) -> None:
     async with node(engine) as running:
         groups = running.runtime.block(TopicBlock)._groups
         assert groups is not None
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(LONGEST_S):
             while sum(bool(getattr(owner.worker, "progress", None)) for owner in groups.owned.values()) < 2:
                 await asyncio.sleep(0.01)
         await orders.publish_many(range(10, 20))

@@ -56,7 +56,9 @@ def check(seed: int) -> None:
             for event in log:
                 if event.offset in cursor.open:
                     progress.add(event)
-    assert sorted(handled, key=lambda each: each.record.key) == sorted(wanted, key=lambda each: each.record.key)
+    assert sorted(handled, key=lambda each: each.record.key) == sorted(
+        wanted, key=lambda each: each.record.key
+    )
 
 
 def test_each_event_is_handled_once_and_in_order() -> None:
