@@ -112,16 +112,27 @@ class NatsLog:
         while True:
             stream = await self._open(topic, partition)
             try:
-                # The oldest message may be trimmed in part, which only the store tells.
-                segment, (trimmed, _) = await asyncio.gather(
-                    stream.read(offset, limit), self._trimmed(stream.name)
-                )
+                segment, trimmed = await self._read(stream, offset, limit)
             except ApiError as error:
                 await self._check_deleted(error, topic)
                 continue
             if not segment.records or segment.records[0].offset >= trimmed:
                 return segment
             offset = trimmed
+
+    async def _read(self, stream: PartitionStream, offset: int, limit: int) -> tuple[Segment, int]:
+        """Return a segment, and the offset below which its records are trimmed.
+
+        The oldest message may be trimmed in part, which only the store knows. A message with one record is
+        purged instead. So a reader that keeps up with a quiet partition need not ask the store.
+        """
+        if offset % SPAN:
+            segment, (trimmed, _) = await asyncio.gather(
+                stream.read(offset, limit), self._trimmed(stream.name)
+            )
+            return segment, trimmed
+        segment = await stream.read(offset, limit)
+        return segment, 0 if len(segment.records) <= 1 < limit else (await self._trimmed(stream.name))[0]
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
         offset = clamp_offset(offset)
