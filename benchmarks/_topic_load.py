@@ -31,15 +31,16 @@ Publish = Callable[[Order], Awaitable[object]]
 """Publishes an event, and returns when it is durable."""
 
 
-def order(number: int) -> Order:
+def order(number: int, keys: int = KEYS) -> Order:
     """Return the event with this number."""
-    return Order(number, f"key-{number % KEYS}", "x" * 64)
+    return Order(number, f"key-{number % keys}", "x" * 64)
 
 
 class Load:
     """Keeps a fixed number of events between `publish` and their handler, so no backlog can grow."""
 
-    def __init__(self, url: str, stack: AsyncExitStack) -> None:
+    def __init__(self, url: str, stack: AsyncExitStack, keys: int = KEYS) -> None:
+        self.keys = keys
         self.url = url
         self.stack = stack
         self.published = 0
@@ -73,7 +74,7 @@ class Load:
             while (sent := time.perf_counter()) < began + seconds:
                 self.published += 1
                 handled = self._waiting[self.published] = self._loop.create_future()
-                await publish(order(self.published))
+                await publish(order(self.published, self.keys))
                 latencies_s.append(await handled - sent)
 
         async with asyncio.timeout(seconds + _PATIENCE_S):

@@ -84,7 +84,7 @@ def _kafka_topic(url: str, name: str) -> str:
     servers = url.removeprefix("kafka://")
     replicas = servers.count(",") + 1
     config = {"min.insync.replicas": str(replicas // 2 + 1), "flush.messages": "1"}
-    admin = AdminClient({"bootstrap.servers": servers})
+    admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})
     admin.create_topics([NewTopic(name, PARTITIONS, replicas, config=config)])[name].result()
     return servers
 

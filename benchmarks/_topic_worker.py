@@ -26,14 +26,15 @@ from ._topic_peers import FOLDER, PEERS
 __all__ = ["ONCE", "OURS"]
 
 ONCE = "effects once"
-OURS = ("coterie", ONCE)
+OURS = {"coterie": KEYS, ONCE: KEYS, "once, 16 keys": 16}
+"""The candidates of Coterie, and how many keys their events have."""
 _LAST = 16
-"""A round ends when so many of its last events are committed. They cover all partitions."""
+"""A round ends when so many of its last events are committed."""
 
 
 async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
     """Start a node with the default settings. With `once`, its handler counts events in a strong map."""
-    app = App("once" if once else "bench")
+    app = App(f"once-{load.keys}" if once else "bench")
     orders = app.topic("orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
     counts = app.map("counts", int)
 
@@ -45,7 +46,8 @@ async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
         load.handled(event)
 
     async def committed(number: int) -> None:
-        while await counts.get(order(number).key, 0) < math.ceil(number / KEYS):  # noqa: ASYNC110
+        key, expected = order(number, load.keys).key, math.ceil(number / load.keys)
+        while await counts.get(key, 0) < expected:  # noqa: ASYNC110
             await asyncio.sleep(0.002)
 
     async def settled() -> None:
@@ -71,8 +73,8 @@ async def main(engine: str, name: str, url: str, store: str = "") -> None:
     """Measure on request, until the input ends."""
     async with AsyncExitStack() as stack:
         if name in OURS:
-            load = Load(url, stack)
-            publish = await open_coterie(load, store, once=name == ONCE)
+            load = Load(url, stack, OURS[name])
+            publish = await open_coterie(load, store, once=name != "coterie")
         else:
             sys.path.append(str(FOLDER))
             load = Load(url.partition("?")[0], stack)

@@ -151,7 +151,8 @@ class _Session:
                 self._ticker.cancel()
             if self._shared is not None:
                 self._shared.end_operations(asyncio.CancelledError())
-            await asyncio.gather(self._cancel_workers(), self._background.stop())
+            # A second cancellation must not stop these before they have begun.
+            await asyncio.shield(asyncio.gather(self._cancel_workers(), self._background.stop()))
 
     async def finish(self, within_s: float) -> None:
         self.finishing = True

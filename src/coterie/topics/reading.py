@@ -176,6 +176,8 @@ class Reader(Generic[E]):
         self._partition = -1
         self._page: deque[Stored] = deque()
         self._page_end = 0
+        self._empty_until: dict[int, int] = {}
+        """The ends of partitions at which a read found only unused offsets."""
         self._ahead = {at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset}
 
     async def next(self, *, wait: bool = True) -> Event[E] | Gap | None:
@@ -222,7 +224,8 @@ class Reader(Generic[E]):
         for _ in self.positions:
             partition = self._partition = (self._partition + 1) % len(self.positions)
             offset, number = self.positions[partition]
-            if offset < self._tail.caches[partition].end:
+            end = self._tail.caches[partition].end
+            if max(offset, self._empty_until.get(partition, 0)) < end:
                 segment, first = await self._tail.page(partition, offset)
                 if first:
                     self.positions[partition] = Position(first, number)
@@ -230,8 +233,8 @@ class Reader(Generic[E]):
                 self._page, self._page_end = deque(segment.records), segment.next_offset
                 if not segment.records:
                     self.positions[partition] = Position(max(offset, segment.next_offset), number)
-                if segment.next_offset <= offset:  # A replica does not have them yet.
-                    await asyncio.sleep(_RETRY_S)
+                if segment.next_offset <= offset:
+                    self._empty_until[partition] = end
                 return None
         self.changed.clear()
         return None

@@ -54,7 +54,7 @@ async def test_a_killed_leader_loses_nothing_and_watches_catch_up() -> None:
         assert {f"a/{key}": version for key, version in writers.acknowledged.items()}.items() <= state.items()
         segment = await third.log.read("topic", 0, 0)
         assert [stored.record.value for stored in segment.records] == [b"1", b"2"]
-        assert segment.next_offset == end + 1
+        assert end < segment.next_offset == (await third.log.bounds("topic", 0)).next
 
 
 async def test_a_client_of_a_member_that_is_cut_off_goes_to_another() -> None:

@@ -33,12 +33,16 @@ async def test_counts_and_readers_on_nats() -> None:
             await asyncio.sleep(0.05)
         facts = await with_rates(publisher, before, await facts_of(runtime, numbers), 1)
         assert facts.published_per_s == facts.groups[0].handled_per_s == 5
+        assert facts.groups[0].partitions[0].offset == facts.partitions[0].next
 
         async with publisher.tail.reader("earliest") as reader:
             assert (await reader.next()).value == 0
         await publisher.log.trim(publisher.name, 0, facts.partitions[0].first + 1)
         async with publisher.tail.reader(reader.positions) as reader:
             assert (await reader.next()).value == 1  # No gap: only what it has read is gone.
+
+        async with publisher.tail.reader(facts.partitions[0].next - 1) as between:
+            assert await between.next(wait=False) is None
 
         planned = await plan_rewind(audit, 0, reader.positions[0].offset)
         await rewind(runtime, audit, planned)

@@ -144,7 +144,7 @@ class NatsLog:
                     raise NotFound(f"the topic {topic!r} was deleted and created again")
                 waiter.reset()
                 try:
-                    if await stream.end() > offset:
+                    if await stream.reaches(offset):
                         return
                 except ApiError as error:
                     await self._check_deleted(error, topic)

@@ -136,8 +136,10 @@ class PartitionStream:
             following = messages[-1].sequence + 1
             self._newest = max(self._newest, following - 1)
             ended = last is None and len(messages) < wanted
-        del records[limit:]
-        return Segment(tuple(records), records[-1].offset + 1 if records else start)
+        if len(records) > limit:
+            return Segment(tuple(records[:limit]), records[limit].offset)
+        # Past the unused offsets of the last message, so that a reader at the end has no lag.
+        return Segment(tuple(records), following * SPAN if records else start)
 
     async def _messages(self, sequence: int, count: int, last: int | None) -> list[StoredMessage]:
         """Return messages from `sequence` on without a gap. What a replica lacks is read from the leader.
@@ -178,13 +180,13 @@ class PartitionStream:
                 raise self._jetstream.unavailable(sent=False)
             await asyncio.sleep(_PAUSE_S)
 
-    async def end(self) -> int:
-        """Return the offset beyond the last record that is kept, or 0 if none is."""
+    async def reaches(self, offset: int) -> bool:
+        """Return whether a record at `offset` or after it is kept."""
         state = await self.state()
-        if not state["messages"]:
-            return 0
-        message = await self._jetstream.read(self.name, {"seq": state["last_seq"]})
-        return 0 if message is None else message.sequence * SPAN + _count(message)
+        within = offset - int(state["last_seq"]) * SPAN
+        if not state["messages"] or within >= SPAN:
+            return False
+        return within <= 0 or await self.first_kept(offset) == offset
 
     async def first_kept(self, offset: int) -> int:
         """Return `offset`, or the first one of the next message if no record is left in its own."""
