@@ -151,6 +151,8 @@ class JsonReport:
             "calls": dict(progress.calls),
             "workflows": dict(progress.workflows),
             "idle_clients": progress.idle(),
+            "events": progress.events,
+            "undrained": dict(progress.undrained),
             "not_judged": dict(progress.not_judged),
             "unretrieved": progress.unretrieved,
             "universes_per_s": round(progress.rate, 2),
@@ -208,6 +210,10 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
     if progress.workflows:
         became = ", ".join(f"{count:,} {status}" for status, count in progress.workflows.most_common())
         yield f"{progress.workflows.total():,} runs of workflows ({became})"
+    if progress.events:
+        yield f"{progress.events:,} events handled by consumer groups"
+    for name, count in progress.undrained.most_common():
+        yield f"not checked for lost events in {count} of the universes: the group {name}"
     fired = ", ".join(f"{name} {count}" for name, count in progress.faults.most_common())
     yield f"faults: {fired or 'none'}"
     never = progress.never_fired(trial.faults)

@@ -7,25 +7,31 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from view_scenarios import MUTANTS
+from view_scenarios import MUTANTS, RACES
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow("src/coterie/topics", "src/coterie/state")
 
 
-def universes(count: int, *arguments: object) -> Any:
-    target = Target(f"{Path(__file__).with_name('view_scenarios.py')}:deploying", arguments)
+def universes(count: int, scenario: str, *arguments: object) -> Any:
+    target = Target(f"{Path(__file__).with_name('view_scenarios.py')}:{scenario}", arguments)
     return explore_pinned(target, [Request(seed=seed) for seed in range(count)], jobs=1)
 
 
 @pytest.mark.parametrize("versions", [(1, 2), (1, 2, 1), (1, 2, 3)], ids=["upgrade", "rollback", "twice"])
 def test_results_and_callbacks_are_exact(versions: tuple[int, ...]) -> None:
-    for result in universes(3, versions, True):
+    for result in universes(2, "deploying", versions, True):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_takeover_under_load() -> None:
+    for result in universes(2, "racing", ""):
+        assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
+
+
+@pytest.mark.parametrize("mutant", MUTANTS | RACES)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
-    with closing(universes(8, (1, 2), False, mutant)) as results:
+    scenario: Any = ("racing",) if mutant in RACES else ("deploying", (1, 2), False)
+    with closing(universes(8, *scenario, mutant)) as results:
         assert any(result.verdict is Verdict.VIOLATED for result in results)

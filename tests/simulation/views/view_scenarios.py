@@ -195,11 +195,47 @@ def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Call
     return play
 
 
-MUTANTS: dict[str, tuple[Any, str, str]] = {
-    "a standby runs callbacks": (View._apply, "if live:", "if True:"),
+def racing(mutant: str = "") -> Callable[[World], Any]:
+    """Return the scenario in which a distant node takes a view over while events pour in."""
+    if mutant:
+        mutate(*RACES[mutant])
+
+    def program(version: int) -> App:
+        app = App("views")
+        calls = app.map("calls", list[int])
+
+        async def note(txn: Transaction, key: str, total: int) -> None:
+            txn.put(calls, key, [*await txn.get(calls, key, []), total])
+
+        topic, totals = app.topic("sales", str, key=str, partitions=1), app.map("totals", int)
+        app.view(topic, into=totals, fold=lambda n, _: n + 1, initial=0, then=note, version=version)
+        return app
+
+    async def play(world: World) -> None:
+        engine = StandIn(world)
+        await engine.start()
+        await world.start("old", run_node, engine, program(1))
+        async with connected(engine, program(2)) as app:
+            for number in range(100):
+                if number == 20:
+                    await world.start("new", run_node, engine, program(2))
+                    world.link("new", engine.name, latency_s=(0.02, 0.06))
+                await app.topics["sales"].publish_many("x" * (100 if number == 0 else 1))
+                await asyncio.sleep(0.2)
+            assert (await app.views["totals"].status()).ready, "the takeover waits for the events to stop"
+            await asyncio.sleep(15)
+            assert await app.maps["calls"].get("x") == list(range(1, 200))
+
+    return play
+
+
+RACES: dict[str, tuple[Any, str, str]] = {
     "a standby overtakes": (View._take_turn, "events[-1].offset < limit", "True"),
     "the live version does not stop": (View._take_turn, "if control.successor:", "if False:"),
     "a takeover before catching up": (Coordinator._switch_versions, "behind <= 0", "True"),
+}
+MUTANTS: dict[str, tuple[Any, str, str]] = {
+    "a standby runs callbacks": (View._apply, "if live:", "if True:"),
     "old results stay": (Coordinator._switch_versions, "await self._replace_results()", "pass"),
     "windows close in both versions": (Coordinator._fire, "if each > fired:", "if True:"),
     "the fastest partition closes windows": (Window.watermark, "min(active)", "max(active)"),

@@ -45,6 +45,10 @@ class Progress:
     """Runs of workloads that came to their end, by client."""
     workflows: Counter[str] = field(default_factory=Counter)
     """Runs of workflows, by what became of them."""
+    events: int = 0
+    """How many events the consumer groups have handled or dead-lettered."""
+    undrained: Counter[str] = field(default_factory=Counter)
+    """In how many universes each group could not be checked for lost events."""
     looks: int = 0
     """How often the promises of the app were found to hold while faults happened."""
     not_judged: Counter[str] = field(default_factory=Counter)
@@ -79,6 +83,8 @@ class Progress:
             self.runs.update(result.value["runs"])
             self.workflows.update(result.value["workflows"])
             self.looks += result.value["looks"]
+            self.events += result.value["events"]
+            self.undrained.update(result.value["undrained"])
             self.not_judged.update(result.value["not_judged"])
 
     def never_fired(self, classes: Sequence[str] | None) -> list[str]:

@@ -34,7 +34,7 @@ from .evidence import (
     Streamed,
 )
 
-__all__ = ["DELETED", "TAG_BYTES", "Notebook"]
+__all__ = ["DELETED", "TAG_BYTES", "Notebook", "text_of"]
 
 T = TypeVar("T")
 
@@ -262,7 +262,7 @@ class Notebook:
         """Return `put` with its number on it, and the number."""
         self._writes += 1
         number = self._writes
-        self.labels[number] = f"{_text(put.value)} (write {number})"
+        self.labels[number] = f"{text_of(put.value)} (write {number})"
         return Put(put.key, put.value + number.to_bytes(TAG_BYTES, "big"), put.lease), number
 
     def learn(self, key: str, version: int, number: int) -> None:
@@ -278,7 +278,7 @@ class Notebook:
         """Return an entry without its number, and the text of its write."""
         number = int.from_bytes(entry.value[-TAG_BYTES:], "big")
         self.learn(entry.key, entry.version, number)
-        label = self.labels.get(number) or f"{_text(entry.value)} (written by nobody)"
+        label = self.labels.get(number) or f"{text_of(entry.value)} (written by nobody)"
         return Entry(entry.key, entry.value[:-TAG_BYTES], entry.version, entry.lease), label
 
     def label(self, key: str, version: int) -> str | None:
@@ -348,7 +348,8 @@ class Notebook:
         self.error(whole.noted, error)
 
 
-def _text(value: bytes) -> str:
+def text_of(value: bytes) -> str:
+    """Return a stored value in a few characters, for reports."""
     try:
         return show(msgspec.msgpack.decode(value), _SHOWN)
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError):

@@ -14,6 +14,7 @@ from ....errors import CoterieError
 from ..nodes import connected
 from ..universes.universe import Violation
 from .clients import Failed, raise_failure
+from .judge_topics import drain_groups
 from .runs import settle_runs
 
 if TYPE_CHECKING:
@@ -60,6 +61,8 @@ class PromiseChecker:
                 await self._at_the_end(app)
                 if app.workflows:  # A run that is stuck says more than what follows from it.
                     self.failed = await settle_runs(app, self.workflow_runs) or self.failed
+                if app.subscriptions:
+                    await drain_groups(app, stage.events)
 
     def finish(self) -> None:
         """Begin the last check: the faults are over, and nothing is under way."""

@@ -27,8 +27,10 @@ from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import World
 from .broken import Broken
 from .clients import Client, raise_failure
+from .events import EventLedger
 from .judge import judge
 from .judge_rates import not_judged
+from .judge_topics import judge_topics
 from .notebook import Notebook
 from .observer import OBSERVER, PromiseChecker
 from .record import write_down
@@ -82,8 +84,10 @@ class Stage:
         self.engine.memory.store.follow(self._changes)
         store = self.engine.memory.store
         store.follow(Schedules(store, app.name, self.notebook))
-        for journal in (f"{app.name}/reply/~", f"{app.name}/journal/", f"{app.name}/workflow/log/"):
-            store.follow(Journal(store, journal, self.notebook))
+        for journal in ("reply/~", "journal/", "workflow/log/", "topic/done/"):
+            store.follow(Journal(store, f"{app.name}/{journal}", self.notebook))
+        self.events: EventLedger = EventLedger(store, app.name, self.notebook)
+        store.follow(self.events)
 
     @property
     def changes(self) -> int:
@@ -95,7 +99,7 @@ class Stage:
         gate = self.gate if client else None
         return Watch(
             lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
-            recorders(host, self.notebook, self._holders),
+            [*recorders(host, self.notebook, self._holders), self.events.observer(host)],
         )
 
 
@@ -122,7 +126,7 @@ def scenario(trial: Trial) -> Scenario:
             return await _run(stage)
         finally:
             if world.trace.recording:
-                write_down(world, stage.notebook)
+                write_down(world, stage.notebook, stage.events)
 
     return universe
 
@@ -158,7 +162,7 @@ async def _run(stage: Stage) -> dict[str, Any]:
         await _settle(stage, clients)
     if not _has_failed(clients, observer):
         await _final_look(stage, observer)
-    _judge(stage, clients, observer)
+    await _judge(stage, clients, observer)
     return _statistics(stage, clients, observer)
 
 
@@ -204,7 +208,7 @@ async def _settle(stage: Stage, clients: list[Client]) -> None:
     for client in clients:
         # One that still gets answers has much to do, or never ends. One that gets none is stuck.
         if not client.ended and not stage.notebook.got_answer(client.name, halfway_ns):
-            _judge_blocks(stage)
+            await _judge_blocks(stage)
             raise Violation(
                 f"the client {client.name} is stuck: it has got no answer "
                 f"in the last {stage.trial.settle_s / 2:g} s, although all faults are over",
@@ -219,6 +223,8 @@ async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
     limit_s = 60.0 + max((goal.within_s for goal in stage.app.goals), default=0.0)
     if stage.app.workflows:
         limit_s += 3 * SETTLE_S
+    if stage.app.subscriptions:
+        limit_s += 2 * SETTLE_S
     try:
         async with asyncio.timeout(limit_s):
             await stage.world.wait(OBSERVER)
@@ -229,19 +235,21 @@ async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
         ) from None
 
 
-def _judge_blocks(stage: Stage) -> Broken | None:
+async def _judge_blocks(stage: Stage) -> Broken | None:
     """Raise the first broken promise of a block; return one that could not be judged."""
     stage.notebook.clocks = {host.name: host.clock.stretches() for host in stage.world.hosts.values()}
     broken = judge(stage.notebook)
+    if broken is None or broken.inconclusive or broken.promise == "executions":  # Topics say more about it.
+        broken = await judge_topics(stage.app, stage.events, stage.engine.memory.log) or broken
     if broken is not None and not broken.inconclusive:
         stage.notebook.witness = broken.witness
         raise Violation(broken.sentence, promise=broken.promise, witness=broken.text())
     return broken
 
 
-def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) -> None:
+async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) -> None:
     """Raise the first broken promise. Those of the blocks come first, since the app's rest on them."""
-    broken = _judge_blocks(stage)
+    broken = await _judge_blocks(stage)
     for client in clients:
         raise_failure(client.failed)
     observer.check()
@@ -259,5 +267,7 @@ def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -
         "tolerated": {client.name: client.tolerated for client in clients},
         "looks": observer.looks,
         "workflows": dict(observer.workflow_runs),
+        "events": sum(len(each.offsets) for group in stage.events.effects.values() for each in group),
+        "undrained": [name for name in stage.app.subscriptions if name not in stage.events.drains],
         "not_judged": [f"rate limit {name}" for name in not_judged(book)],
     }
