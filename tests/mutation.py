@@ -14,4 +14,5 @@ def mutate(function: Any, old: str, new: str) -> None:
         raise LookupError(f"{old!r} occurs {source.count(old)} times in {function.__qualname__}")
     defined: dict[str, Any] = {}
     exec(source.replace(old, new), function.__globals__, defined)
-    function.__code__ = defined[function.__name__].__code__
+    mutant = defined[function.__name__]
+    function.__code__ = (mutant.fget if isinstance(mutant, property) else mutant).__code__

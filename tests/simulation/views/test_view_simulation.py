@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow("src/coterie/topics", "src/coterie/state")
 
 
 def universes(count: int, scenario: str, *arguments: object) -> Any:
-    target = Target(f"{Path(__file__).with_name('view_scenarios.py')}:{scenario}", arguments)
+    target = Target(f"{Path(__file__).with_name('view_scenarios.py')}:{scenario}", arguments or None)
     return explore_pinned(target, [Request(seed=seed) for seed in range(count)], jobs=1)
 
 
@@ -23,6 +23,14 @@ def universes(count: int, scenario: str, *arguments: object) -> Any:
 def test_results_and_callbacks_are_exact(versions: tuple[int, ...]) -> None:
     for result in universes(2, "deploying", versions, True):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
+
+
+def test_the_node_may_die_at_every_commit() -> None:
+    (undisturbed,) = universes(1, "dying")
+    assert undisturbed.verdict is Verdict.OK, undisturbed.detail
+    assert undisturbed.value > 15
+    for result in universes(undisturbed.value + 1, "dying"):
+        assert result.verdict is Verdict.OK, f"commit {result.seed}: {result.message}\n{result.detail}"
 
 
 def test_a_takeover_under_load() -> None:

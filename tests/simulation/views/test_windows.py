@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from coterie import App, Sliding, StrongMap, Transaction, Tumbling, Unavailable
+from coterie.runtime import Attempts
 from coterie.testing.simulation import World, universe
 
 
@@ -104,3 +105,14 @@ async def test_bad_events_harm_no_others(world: World) -> None:
     await clicks.publish(Click("ada", datetime.now(UTC)))
     assert sorted(await dead_letters()) == ["InvalidArgument", "InvalidArgument", "ValueError"]
     assert (await calls.get("ada"), await recent.get("bad")) == ([1], None)
+
+
+@simulated
+async def test_contention_loses_no_event(world: World) -> None:
+    Attempts.MOST = 1  # In this universe's process only: each conflict is the last.
+    await asyncio.sleep(3)
+    await click("ada", *[0] * 50, then_wait_s=0)
+    for _ in range(500):
+        await stalled.put("ada", False)
+    await asyncio.sleep(10)
+    assert (len(await calls.get("ada", [])), await dead_letters()) == (50, [])

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 from mutation import mutate
 
 from coterie import App, CoterieError, Sliding, Transaction, Tumbling
+from coterie.engines.memory.watches import MemoryWatch
+from coterie.ports.store import Batch
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -229,9 +231,60 @@ def racing(mutant: str = "") -> Callable[[World], Any]:
     return play
 
 
+async def dying(world: World) -> int:
+    """Go through three versions. The node dies at the commit that the seed names; return their count."""
+    engine, version, commits = StandIn(world), 1, 0
+
+    class Killer(MemoryWatch):
+        def offer(self, batch: Batch) -> None:
+            nonlocal commits
+            commits += 1
+            if commits == world.tape.seed:
+                world.later(0, partial(world.restart, "node"))
+
+    def program() -> App:
+        app = App("views")
+        calls, totals = app.map("calls", list[int]), app.map("totals", int)
+
+        async def note(txn: Transaction, key: str, total: int) -> None:
+            txn.put(calls, "all", [*await txn.get(calls, "all", []), total])
+
+        topic, window = app.topic("sales", int, key=str, partitions=1), Tumbling(1, late_s=0, idle_s=NEVER_S)
+        at = partial(datetime.fromtimestamp, tz=UTC)
+        app.view(
+            topic,
+            into=totals,
+            fold=lambda n, _: n + 1,
+            initial=10 * version,
+            window=window,
+            at=at,
+            then=note,
+            version=version,
+        )
+        return app
+
+    async def node() -> None:
+        await run_node(engine, program())
+
+    engine.memory.store.follow(Killer(engine.memory.store, "views/map/"))
+    await engine.start()
+    await world.start("node", node)
+    async with connected(engine, program()) as app:
+        for version in (1, 2, 3):
+            world.restart("node")
+            await app.topics["sales"].publish_many([version] * version)  # This closes the previous window.
+            await asyncio.sleep(20)
+        assert await app.maps["calls"].get("all") == [21, 32]
+        assert [item.value async for item in app.maps["totals"].scan()] == [31, 32, 33]
+        assert {
+            int(item.key.partition("/")[0]) async for item in app.views["totals"].tables.cells.scan()
+        } == {2, 3}
+    return commits
+
+
 RACES: dict[str, tuple[Any, str, str]] = {
     "a standby overtakes": (View._take_turn, "events[-1].offset < limit", "True"),
-    "the live version does not stop": (View._take_turn, "if control.successor:", "if False:"),
+    "the live version does not stop": (View._take_turn, " and not control.successor", ""),
     "a takeover before catching up": (Coordinator._switch_versions, "behind <= 0", "True"),
 }
 MUTANTS: dict[str, tuple[Any, str, str]] = {

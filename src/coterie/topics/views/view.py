@@ -30,6 +30,8 @@ __all__ = ["View", "ViewStatus", "run_callbacks"]
 
 _COMMIT_KEYS = 110
 """How many of a commit's 128 keys a batch plans to use. If it needs too many, the consumer splits it."""
+_POLL_S, _POLLS = 0.25, 20
+"""How a batch waits for its turn. After that, the consumer logs it and tries again."""
 _MOST_VERSIONS = 999_999
 
 
@@ -151,27 +153,32 @@ class View:
         )
 
     async def _take_turn(self, txn: Transaction, partition: str, events: Sequence[Event[Any]]) -> bool:
-        """Return whether this version is live. Raise `Unavailable` if the events have to wait."""
+        """Wait until the events may be applied, and return whether this version is live."""
         control = await txn.get(self.tables.control, CONTROL)
         if control is None:
             control = Control(self.version)
             txn.put(self.tables.control, CONTROL, control)
-        if self.version < control.oldest:
-            raise self._paused(f"it is retired; to go back to it, deploy it as version {control.live + 1}")
-        if control.live == self.version:
-            if control.successor:
-                raise self._paused(f"version {control.successor} is taking over")
+        if control.live == self.version and not control.successor:
             return True
-        # This read is not part of the transaction: the position only rises, and does so all the time.
-        limit = (await self.tables.positions.get(versioned(control.live, partition), Position())).offset
-        if events[-1].offset < limit:
-            return False
-        if events[0].offset < limit and control.successor == self.version:
-            raise InvalidArgument(f"{self!r} takes over at offset {limit}, so this batch has to be split")
-        raise self._paused(f"it has caught up with the live version, {control.live}")
-
-    def _paused(self, why: str) -> Unavailable:
-        return Unavailable(f"{self!r} is paused: {why}", outcome=Outcome.NOT_APPLIED)
+        # These reads are outside the transaction: the live version's position rises all the time.
+        for _ in range(_POLLS):
+            if control.oldest <= self.version != control.live:
+                limit = (
+                    await self.tables.positions.get(versioned(control.live, partition), Position())
+                ).offset
+                if events[-1].offset < limit:
+                    return False
+                if events[0].offset < limit and control.successor == self.version:
+                    raise InvalidArgument(
+                        f"{self!r} takes over at offset {limit}, so this batch has to be split"
+                    )
+            await asyncio.sleep(_POLL_S)
+            if await self.tables.control.get(CONTROL) != control:
+                break
+        why = "waits for a takeover"
+        if self.version < control.oldest:
+            why = f"is retired; to go back to it, deploy it with a version above {control.live}"
+        raise Unavailable(f"{self!r} {why}", outcome=Outcome.NOT_APPLIED)
 
     def _input(self, source: int, event: Event[Any], watermark: float) -> Input:
         _, key_of, at = self.operator.sources[source]

@@ -1,0 +1,49 @@
+"""Topics on real nodes and brokers: kill -9 and pauses of both break nothing, and a mutant is found."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from coterie import InvalidArgument
+from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
+from coterie.testing.verify.systems.nodes import NodeSystem
+from coterie.testing.verify.systems.processes import ProcessSystem
+
+
+def config(engine: str, time_s: float = 12) -> VerifyConfig:
+    return VerifyConfig(
+        engine=engine, members=1, workloads=("topics",), faults=("kill", "pause"), time_s=time_s, clients=3, recovery_s=300
+    )
+
+
+@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/topics", "src/coterie/engines/{engine}")
+@pytest.mark.parametrize("engine", ["nats", "postgres+kafka"])
+async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> None:
+    node = len(engine.split("+"))
+    plan = [
+        Fault(kind="pause", aim=str(node), at_s=1, duration_s=4),  # longer than its lease
+        Fault(kind="kill", aim=str(node + 1), at_s=5, duration_s=0.2),
+        Fault(kind="kill", aim="leader", at_s=7, duration_s=0.2),
+    ]
+    report = await verify(config(engine), plan=plan)
+    assert len(report.faults) >= 2  # A slow machine may have no time for the last one.
+    assert all(fault.happened for fault in report.faults)
+    for judgement in report.judgements:
+        assert judgement.standing is Standing.KEPT, str(judgement.verdict)
+
+
+@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/topics")
+async def test_consumers_that_forget_their_offsets_are_found() -> None:
+    program = f"{Path(__file__).with_name('broken_consumers.py')}:app"
+    system = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=program, topics=True)
+    plan = [Fault(kind="kill", aim="1", at_s=4, duration_s=0.2)]
+    report = await verify(config("sqlite", time_s=6), system=system, plan=plan)
+    assert report.judgements[0].verdict.anomaly == "repeated-effect"
+
+
+@pytest.mark.parametrize("engines", ["kafka+postgres", "postgres+etcd", "etcd+nats+kafka"])
+async def test_a_pair_is_a_store_and_a_log(engines: str) -> None:
+    with pytest.raises(InvalidArgument, match="an engine for state followed by one for events"):
+        await verify(config(engines))

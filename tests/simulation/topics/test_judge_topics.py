@@ -1,0 +1,40 @@
+"""`coterie sim` judges topics without test code, and each of its oracles can fail."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from oracle_mutants import MUTANTS
+
+from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation.program import Campaign, Trial
+
+HERE = Path(__file__).parent
+PATH = (str(HERE.parent / "program" / "programs"), str(HERE.parents[2] / "examples"), *sys.path)
+FAULTS = ("crash", "pause", "scale", "partition", "engine")
+
+pytestmark = pytest.mark.slow("examples", "src/coterie/topics", "src/coterie/testing/simulation")
+
+
+@pytest.mark.parametrize(("app", "universes"), [("courier:app", 8), ("fraud:app", 3)])
+def test_topics_keep_their_promises(app: str, universes: int) -> None:
+    campaign = Campaign(
+        Trial(app=app, faults=FAULTS, duration_s=30), path=PATH, seeds=range(universes), jobs=1
+    )
+    for _ in campaign.run():
+        assert campaign.failing is None, campaign.failing.message
+    assert campaign.progress.verdicts == {Verdict.OK: universes}
+    assert campaign.progress.events > 30 * universes
+    assert not campaign.progress.undrained
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_missing_safeguard_is_found(name: str) -> None:
+    target = Target(f"{HERE / 'oracle_mutants.py'}:mutated", (name,), PATH)
+    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(40)], jobs=1)
+    with closing(results):
+        assert f"topics: {MUTANTS[name].anomaly}" in (result.promise for result in results)
