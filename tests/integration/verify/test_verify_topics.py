@@ -14,7 +14,13 @@ from coterie.testing.verify.systems.processes import ProcessSystem
 
 def config(engine: str, time_s: float = 12) -> VerifyConfig:
     return VerifyConfig(
-        engine=engine, members=1, workloads=("topics",), faults=("kill", "pause"), time_s=time_s, clients=3, recovery_s=300
+        engine=engine,
+        members=1,
+        workloads=("topics",),
+        faults=("kill", "pause"),
+        time_s=time_s,
+        clients=3,
+        recovery_s=300,
     )
 
 

@@ -93,7 +93,7 @@ async def judge_topics(app: App, ledger: EventLedger, log: Log) -> Broken | None
 
 async def _read(log: Log, topic: str, partitions: int) -> _Stored | None:
     """Return all records that a topic ever had; None if it is elsewhere, or retention has deleted some."""
-    stored = {}
+    stored: dict[tuple[int, int], Record] = {}
     try:
         for partition in range(partitions):
             if (await log.bounds(topic, partition)).first:
