@@ -18,7 +18,7 @@ from typing import NoReturn
 import msgspec
 
 from ..background import Background
-from ..errors import CoterieError, Fenced, Unavailable
+from ..errors import Conflict, CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
 from .checkpoints import Checkpoint, EventExecution, outage_pause_s
 from .delegation import delegate
@@ -330,8 +330,8 @@ class _Session:
             self._done(lanes)
         elif rerun or (isinstance(error, Fenced) and worker.generation != self._owner.version):
             self._release(lanes)
-        elif isinstance(error, OUTAGES):
-            self._wait_out(worker.address, lanes, error)
+        elif isinstance(error, OUTAGES) or (type(error) is Conflict and self._subscription.gives == "events"):
+            self._wait_out(worker.address, lanes, error)  # A view must not lose an event to contention.
         elif len(events) > 1:
             _log.warning("%s: a batch failed; retrying each event alone: %r", self._subscription.name, error)
             for each, count in lanes.items():

@@ -25,6 +25,7 @@ from ...runtime import Runtime
 from ...state import StrongMap, Transaction, Transactional
 from ..groups import Unit
 from ..keys import RELAY, Keys
+from ..positions import count_events
 from ..progress import read_cursor
 from .tables import CONTROL, Control, Position, read_timer, versioned
 from .view import View, run_callbacks
@@ -86,11 +87,13 @@ class Coordinator:
         stored = {item.key: item.value async for item in self._tables.positions.scan(versioned(version))}
         return {name: stored.get(versioned(version, name), Position()) for name in self._partitions}
 
-    async def _committed(self, name: str) -> int:
-        """Return the first offset of a partition that this version has neither applied nor dead-lettered."""
+    async def _behind(self, name: str, end: int) -> int:
+        """Return about how many events before the offset `end` are still to be applied; 0 only for none."""
         subscription, partition = self._partitions[name]
         entry = await self._runtime.ports.store.get(self._keys.cursor(subscription.name, partition))
-        return 0 if entry is None else read_cursor(entry.value).committed
+        start = 0 if entry is None else read_cursor(entry.value).committed
+        publisher = subscription.topic.binding()
+        return await count_events(publisher.log, publisher.name, partition, start, end)
 
     # Versions.
 
@@ -106,8 +109,8 @@ class Coordinator:
                 await self._delete_versions(control.oldest)
                 await change(control, replace(control, copying=False))
         elif version == max(running):
-            positions = await self._positions(control.live)
-            behind = max([each.offset - await self._committed(name) for name, each in positions.items()])
+            positions = (await self._positions(control.live)).items()
+            behind = max(await asyncio.gather(*(self._behind(name, each.offset) for name, each in positions)))
             if control.successor != version:
                 if behind <= _NEARLY:
                     await change(control, replace(control, successor=version))
@@ -221,7 +224,7 @@ class Coordinator:
         )
         if (await self._runtime.ports.store.scan(outbox, limit=1)).entries:
             return True
-        return (await publisher.log.bounds(publisher.name, partition)).next > await self._committed(name)
+        return await self._behind(name, (await publisher.log.bounds(publisher.name, partition)).next) > 0
 
     async def _advance(self, txn: Transaction, watermark: float) -> None:
         if watermark > await txn.get(self._tables.watermarks, self._view.own(), 0.0):
