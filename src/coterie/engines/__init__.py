@@ -35,6 +35,7 @@ _BUILT_IN = (
     "postgres",
     "redis",
     "kafka",
+    "rabbitmq",
 )
 
 DEFAULT_URL = "sqlite:///{data}/{app}.db"

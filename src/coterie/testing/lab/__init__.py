@@ -54,13 +54,14 @@ def start(
     tls: bool = False,
     settings: Mapping[str, str] | None = None,
     folder: Path | None = None,
-    timeout_s: float = 30.0,
+    timeout_s: float | None = None,
 ) -> Cluster:
     """Return a cluster of `engine` that starts when it is entered and ends when it is left.
 
     `members` is 1 or 3. `network` is "direct", "proxy" (cuts and latency without privileges) or "namespaces"
     (needs root). See `Options` for `user` to `settings`. Data and logs are in `folder`, which must be empty
-    and is kept, or else in a temporary folder that is removed. No wait takes longer than `timeout_s`.
+    and is kept, or else in a temporary folder that is removed. No wait takes longer than `timeout_s`:
+    by default 30 s, or more for engines that start slowly.
 
     Raises:
         LabError: the engine is unknown, its program is not installed, or an option is invalid.

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -44,6 +44,8 @@ class Recipe:
     version: str | None = None
     globs: tuple[str, ...] = ()
     note: str = ""
+    read_version: Callable[[Path], str] | None = None
+    """Returns the version of a program that has no option `--version`."""
 
 
 _POOLER = "pgbouncer"
@@ -151,7 +153,7 @@ def find(engine: str, *, tls: bool = False) -> Binary:
         if tls and not speaks_tls:
             continue
         if path.is_file() and os.access(path, os.X_OK):
-            version = _version(path, libraries)
+            version = recipe.read_version(path) if recipe.read_version else _version(path, libraries)
             return Binary(engine=engine, path=path, origin=origin, version=version, libraries=libraries)
         if origin.startswith("COTERIE_LAB_"):
             raise LabError(f"{origin}={path} is not an executable program")

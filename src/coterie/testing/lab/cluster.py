@@ -46,7 +46,7 @@ class Cluster:
         network: NetworkKind,
         options: Options,
         folder: Path | None,
-        timeout_s: float,
+        timeout_s: float | None,
     ) -> None:
         if members not in _SIZES:
             raise LabError(f"members is 1 or 3, not {members}")
@@ -55,7 +55,7 @@ class Cluster:
         self._options = options
         self._given_folder = folder
         self._temporary: Path | None = None
-        self._timeout_s = timeout_s
+        self._timeout_s = driver.timeout_s if timeout_s is None else timeout_s
         self._names = [f"{driver.name}-{index}" for index in range(members)]
         self._keeper = KeeperHandle()
         self._network = Network(network, self._keeper, self._names)

@@ -93,6 +93,8 @@ class Driver(abc.ABC):
     """Whether members elect a leader by majority. Otherwise replicas are promoted by hand."""
     one_address: ClassVar[bool] = False
     """Whether clients are told the address of the primary, and no other."""
+    timeout_s: ClassVar[float] = 30.0
+    """How long the laboratory waits for members, unless its caller says otherwise."""
 
     stop_signal: ClassVar[signal.Signals] = signal.SIGTERM
 

@@ -1,0 +1,16 @@
+"""The RabbitMQ engine: a Log on streams, and access to the queues of other programs."""
+
+from __future__ import annotations
+
+from ...ports.engine import EngineDescriptor
+
+__all__ = ["ENGINE"]
+
+ENGINE = EngineDescriptor(
+    name="rabbitmq",
+    aliases=("rabbitmqs", "amqp", "amqps"),
+    open="coterie.engines.rabbitmq.engine:open_engine",
+    guarantees="coterie.engines.rabbitmq.guarantees:CONFIGURATIONS",
+    requirement="coterie[rabbitmq]",
+    servers={"rabbitmq": "coterie.testing.lab.rabbitmq:RabbitMQ"},
+)

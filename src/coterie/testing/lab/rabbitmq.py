@@ -1,0 +1,176 @@
+"""RabbitMQ with its stream plugin. The members find each other without Erlang's port mapper, epmd."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import ClassVar
+
+from .admin import NotYet
+from .binaries import Recipe
+from .driver import Driver, Member
+from .errors import LabError
+
+__all__ = ["RabbitMQ"]
+
+_PORT_MAPPER = """-module(lab_epmd).
+-export([start_link/0, register_node/3, names/1, port_please/2]).
+start_link() -> ignore.
+register_node(_Name, _Port, _Family) -> {ok, os:system_time(second)}.
+names(_Host) -> {ok, []}.
+port_please("rabbitmq-" ++ Index, _Host) -> {port, list_to_integer(os:getenv("LAB_PEER_" ++ Index)), 6};
+port_please(_Name, _Host) -> noport.
+"""
+"""Replaces epmd, a daemon that would outlive the cluster and send members past the lab's proxies."""
+_SMALL_MACHINE = "+S 2:2 +SDcpu 1 +sbwt none +sbwtdcpu none +sbwtdio none +Q 65536"
+"""Few threads and no busy waiting: the members share their processors with the tests."""
+_STARTED = b"Server startup complete"
+
+
+def _find_above(programs: Sequence[Path], *patterns: str) -> Path:
+    """Return the match of a pattern in the nearest folder above one of `programs`."""
+    for folder in (folder for program in programs for folder in program.resolve().parents):
+        for pattern in patterns:
+            if found := sorted(folder.glob(pattern)):
+                return found[-1]
+    raise LabError(f"the installation of {programs[0]} has no {patterns[0]}")
+
+
+def _application(program: Path) -> Path:
+    """Return the folder `plugins/rabbit-VERSION` of an installation."""
+    return _find_above([program], "plugins/rabbit-[0-9]*", "lib/rabbitmq/lib/*/plugins/rabbit-[0-9]*")
+
+
+class RabbitMQ(Driver):
+    """Settings are those of rabbitmq.conf. Each stream has its own leader, and the cluster has none.
+
+    The driver starts Erlang itself, because Debian's scripts only work where the package is installed.
+    TLS and passwords are for clients. Members authenticate each other with a random cookie.
+    """
+
+    name = "rabbitmq"
+    recipe: ClassVar[Recipe] = Recipe(
+        program="rabbitmq-server",
+        debian="rabbitmq-server",
+        globs=("/usr/lib/rabbitmq/bin",),
+        read_version=lambda program: _application(program).name.removeprefix("rabbit-"),
+    )
+    scheme = "rabbitmq"
+    timeout_s = 300.0
+
+    def _erlang(self, variables: dict[str, object], *arguments: str) -> list[str]:
+        programs = [self.binary.path, Path(shutil.which("erl") or self.binary.path)]
+        launcher = _find_above(programs, "lib/erlang/erts-*/bin/erlexec", "erts-*/bin/erlexec")
+        own = {"ROOTDIR": launcher.parents[2], "BINDIR": launcher.parent, "EMU": "beam", "PROGNAME": "erl"}
+        own |= {"HOME": self.site.folder, "ERL_CRASH_DUMP_SECONDS": 0, **self.binary.environment()}
+        given = [f"{name}={value}" for name, value in (own | variables).items()]
+        return ["env", *given, str(launcher), *_SMALL_MACHINE.split(), "-noinput", *arguments]
+
+    def _node(self, member: Member) -> str:
+        return f"{member.name}@{self.site.network.listening(member.name, 'peer').host}"
+
+    async def prepare(self, member: Member) -> None:
+        if member.index == 0:
+            await self._prepare_cluster(member)
+        options = self.site.options
+        settings = {
+            **self._listeners(member),
+            "default_user": options.user or "guest",
+            "default_pass": options.password or "guest",
+            "loopback_users": "none",
+            "log.console": "true",
+            "log.file": self._boot_log(member),
+            "net_ticktime": 8,  # Seconds until a silent member counts as down. The default is 60.
+            "cluster_partition_handling": "pause_minority",
+            "distribution.listener.interface": self.site.network.listening(member.name, "peer").host,
+        }
+        if self.size > 1:
+            settings["cluster_formation.peer_discovery_backend"] = "classic_config"
+            for other in self.site.members:
+                settings[f"cluster_formation.classic_config.nodes.{other.index}"] = self._node(other)
+        lines = [f"{name} = {value}\n" for name, value in {**settings, **options.settings}.items()]
+        (member.data.parent / "rabbitmq.conf").write_text("".join(lines))
+
+    async def _prepare_cluster(self, first: Member) -> None:
+        folder = self.site.folder
+        (folder / "enabled_plugins").write_text("[rabbitmq_stream].\n")
+        (folder / ".erlang.cookie").touch(mode=0o600)
+        (folder / ".erlang.cookie").write_text(secrets.token_hex())
+        (folder / "lab_epmd.erl").write_text(_PORT_MAPPER)
+        build = 'file:set_cwd(os:getenv("HOME")), {ok, _} = compile:file(lab_epmd), halt().'
+        await self.site.keeper.run(self._erlang({}, "-eval", build), log=first.log, within_s=self.timeout_s)
+
+    def _listeners(self, member: Member) -> dict[str, object]:
+        network, made = self.site.network, self.site.certificates
+        kind, tls = ("tcp", "") if made is None else ("ssl", "tls_")
+        settings: dict[str, object] = {
+            f"listeners.{kind}.1": network.listening(member.name, "amqp"),
+            f"stream.listeners.{kind}.1": network.listening(member.name, "client"),
+            f"stream.advertised_{tls}host": member.address.host,
+            f"stream.advertised_{tls}port": member.address.port,
+        }
+        if made is not None:
+            settings |= {
+                "listeners.tcp": "none",
+                "stream.listeners.tcp": "none",
+                "ssl_options.cacertfile": made.ca,
+                "ssl_options.certfile": made.certificate,
+                "ssl_options.keyfile": made.key,
+                "ssl_options.verify": "verify_peer",
+                "ssl_options.fail_if_no_peer_cert": "true",
+            }
+        return settings
+
+    def _boot_log(self, member: Member) -> Path:
+        """Return the file with what a member has logged since its last start."""
+        return member.data.parent / "boot.log"
+
+    async def command(self, member: Member) -> list[str]:
+        network, folder = self.site.network, member.data.parent
+        plugins = _application(self.binary.path).parent
+        self._boot_log(member).write_bytes(b"")
+        variables: dict[str, object] = {
+            "ERL_LIBS": plugins,
+            # In the environment, so that they also hold for the helper nodes that RabbitMQ starts.
+            "ERL_FLAGS": f'-start_epmd false -epmd_module lab_epmd -pa "{self.site.folder}"',
+            "RABBITMQ_HOME": plugins.parent,
+            "RABBITMQ_PLUGINS_DIR": plugins,
+            "RABBITMQ_NODENAME": self._node(member),
+            "RABBITMQ_USE_LONGNAME": "true",
+            "RABBITMQ_DIST_PORT": network.listening(member.name, "peer").port,
+            "RABBITMQ_CONFIG_FILE": folder / "rabbitmq.conf",
+            "RABBITMQ_CONF_ENV_FILE": folder / "rabbitmq-env.conf",  # Not the machine's own.
+            "RABBITMQ_ADVANCED_CONFIG_FILE": folder / "advanced.config",
+            "RABBITMQ_CONFIG_FILES": folder / "conf.d",
+            "RABBITMQ_ENABLED_PLUGINS_FILE": self.site.folder / "enabled_plugins",
+            "RABBITMQ_MNESIA_BASE": member.data,
+            "RABBITMQ_LOG_BASE": folder,
+        }
+        for other in self.site.members:
+            own = network.listening(member.name, "peer")
+            address = own if other is member else await network.peer(member.name, other.name, "peer")
+            variables[f"LAB_PEER_{other.index}"] = address.port
+        boot = "-boot start_sasl -s rabbit boot -kernel prevent_overlapping_partitions false"
+        return self._erlang(variables, *boot.split(), "-syslog", "logger", "[]")
+
+    async def check_ready(self, member: Member) -> None:
+        said = self._boot_log(member).read_bytes()
+        if said.rfind(_STARTED) <= said.rfind(b"Stopping RabbitMQ"):  # A member in a minority stops serving.
+            raise NotYet(f"{member.name} has not finished starting")
+
+    async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
+        """Return the first candidate. The leaders of streams are spread over all members."""
+        if not candidates:
+            raise NotYet("no member reaches a majority")
+        return candidates[0]
+
+    def url(self, members: Sequence[Member]) -> str:
+        url = super().url(members)
+        return url.replace("rabbitmq:", "rabbitmqs:", 1) if self.site.options.tls else url
+
+    async def amqp_url(self) -> str:
+        """Return the URL of all members for clients of AMQP 0-9-1, without a path."""
+        hosts = [str(await self.site.network.client(member.name, "amqp")) for member in self.site.members]
+        return f"amqp{'s' if self.site.options.tls else ''}://{self.login()}{','.join(hosts)}"
