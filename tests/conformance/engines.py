@@ -310,6 +310,7 @@ NOT_PROMISED: Mapping[str, frozenset[str]] = {
             "a_close_keeps_what_it_acknowledged",
         }
     ),
+    "rabbitmq-log": frozenset({"trimming_lets_go_of_the_oldest", "offsets_are_never_used_again"}),
     "memory-wire": frozenset({"malformed_bytes_harm_only_their_connection"}),
 }
 """Which checks an engine's guarantees leave out: written down, so that no engine gets out of more."""

@@ -15,15 +15,22 @@ from .errors import LabError
 
 __all__ = ["RabbitMQ"]
 
-_PORT_MAPPER = """-module(lab_epmd).
--export([start_link/0, register_node/3, names/1, port_please/2]).
+_PORT_MAPPER = """-module(erl_epmd).
+-compile(export_all).
 start_link() -> ignore.
 register_node(_Name, _Port, _Family) -> {ok, os:system_time(second)}.
+register_node(Name, Port) -> register_node(Name, Port, inet).
 names(_Host) -> {ok, []}.
+listen_port_please(_Name, _Host) -> {ok, 0}.
+address_please(_Name, Host, Family) -> inet:getaddr(Host, Family).
+port_please(Name, Host, _Timeout) -> port_please(Name, Host).
+port_please(Name, Host) when is_atom(Name) -> port_please(atom_to_list(Name), Host);
 port_please("rabbitmq-" ++ Index, _Host) -> {port, list_to_integer(os:getenv("LAB_PEER_" ++ Index)), 6};
 port_please(_Name, _Host) -> noport.
 """
-"""Replaces epmd, a daemon that would outlive the cluster and send members past the lab's proxies."""
+"""Replaces Erlang's client of epmd, a daemon that would outlive the cluster and bypass the lab's proxies.
+
+It shadows the original module, because RabbitMQ calls that by name whatever `-epmd_module` says."""
 _SMALL_MACHINE = "+S 2:2 +SDcpu 1 +sbwt none +sbwtdcpu none +sbwtdio none +Q 65536"
 """Few threads and no busy waiting: the members share their processors with the tests."""
 _STARTED = b"Server startup complete"
@@ -81,6 +88,7 @@ class RabbitMQ(Driver):
             "default_pass": options.password or "guest",
             "loopback_users": "none",
             "log.console": "true",
+            "log.console.use_colors": "off",
             "log.file": self._boot_log(member),
             "net_ticktime": 8,  # Seconds until a silent member counts as down. The default is 60.
             "cluster_partition_handling": "pause_minority",
@@ -98,8 +106,8 @@ class RabbitMQ(Driver):
         (folder / "enabled_plugins").write_text("[rabbitmq_stream].\n")
         (folder / ".erlang.cookie").touch(mode=0o600)
         (folder / ".erlang.cookie").write_text(secrets.token_hex())
-        (folder / "lab_epmd.erl").write_text(_PORT_MAPPER)
-        build = 'file:set_cwd(os:getenv("HOME")), {ok, _} = compile:file(lab_epmd), halt().'
+        (folder / "erl_epmd.erl").write_text(_PORT_MAPPER)
+        build = 'file:set_cwd(os:getenv("HOME")), {ok, _} = compile:file(erl_epmd), halt().'
         await self.site.keeper.run(self._erlang({}, "-eval", build), log=first.log, within_s=self.timeout_s)
 
     def _listeners(self, member: Member) -> dict[str, object]:
@@ -134,7 +142,7 @@ class RabbitMQ(Driver):
         variables: dict[str, object] = {
             "ERL_LIBS": plugins,
             # In the environment, so that they also hold for the helper nodes that RabbitMQ starts.
-            "ERL_FLAGS": f'-start_epmd false -epmd_module lab_epmd -pa "{self.site.folder}"',
+            "ERL_FLAGS": f'-start_epmd false -pa "{self.site.folder}"',
             "RABBITMQ_HOME": plugins.parent,
             "RABBITMQ_PLUGINS_DIR": plugins,
             "RABBITMQ_NODENAME": self._node(member),
