@@ -10,7 +10,7 @@ Unlike a `Log`, a queue has no offsets and cannot be read again. The contract:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Protocol, runtime_checkable
 
 import msgspec
@@ -50,8 +50,11 @@ class Queue(Protocol):
         """
         ...
 
-    async def acknowledge(self) -> None:
-        """Tell the broker to delete all messages that `receive` and `pause` have returned."""
+    async def acknowledge(self, *, leave: Collection[Message] = ()) -> None:
+        """Tell the broker to delete all messages that `receive` and `pause` have returned.
+
+        Those in `leave` stay unacknowledged, also in later calls.
+        """
         ...
 
     async def pause(self) -> Sequence[Message]:

@@ -95,7 +95,7 @@ def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys
 # As if they were not installed.
-sys.modules.update(dict.fromkeys(["asyncpg", "confluent_kafka", "grpc", "nats", "redis"]))
+sys.modules.update(dict.fromkeys(["aiormq", "asyncpg", "confluent_kafka", "grpc", "nats", "redis"]))
 from coterie.engines import all_engines, engines_that_outlive, load
 from coterie.ports import Durability
 

@@ -10,6 +10,7 @@ ENGINE = EngineDescriptor(
     name="rabbitmq",
     aliases=("rabbitmqs", "amqp", "amqps"),
     open="coterie.engines.rabbitmq.engine:open_engine",
+    open_topic="coterie.engines.rabbitmq.queue:open_topic",
     guarantees="coterie.engines.rabbitmq.guarantees:CONFIGURATIONS",
     requirement="coterie[rabbitmq]",
     servers={"rabbitmq": "coterie.testing.lab.rabbitmq:RabbitMQ"},

@@ -68,7 +68,9 @@ class Brokers:
     async def _ask_leader(self, server: Address, name: str) -> Address | None:
         connection = await self._shared(server, lambda: Connection(self._config, server).open())
         fields = await connection.request(Command.METADATA, (1).to_bytes(4) + string(name))
-        brokers = {fields.take("H"): Address(fields.string(), fields.take("I")) for _ in range(fields.take("I"))}
+        brokers = {
+            fields.take("H"): Address(fields.string(), fields.take("I")) for _ in range(fields.take("I"))
+        }
         _streams, _name, code, leader = fields.take("I"), fields.string(), fields.take("H"), fields.take("H")
         if code == Code.NO_STREAM:
             return None

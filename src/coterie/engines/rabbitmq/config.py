@@ -79,7 +79,9 @@ class RabbitConfig:
     def _parse(cls, url: str, scheme: str, known: Collection[str], hint: str) -> RabbitConfig:
         parts = split_url(url)
         if parts.scheme.removesuffix("s") != scheme:
-            raise InvalidConfiguration(f"a URL that starts with {parts.scheme}: cannot be used here", hint=hint)
+            raise InvalidConfiguration(
+                f"a URL that starts with {parts.scheme}: cannot be used here", hint=hint
+            )
         path = [unquote(name) for name in parts.path.split("/") if name]
         if scheme == "amqp" and not path:
             raise InvalidConfiguration("the URL names no queue", hint=hint)

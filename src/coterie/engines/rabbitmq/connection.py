@@ -8,7 +8,15 @@ from collections.abc import Callable
 from itertools import count
 from typing import Self, cast
 
-from ...errors import CoterieError, InvalidConfiguration, NotFound, Outcome, PermissionDenied, ProtocolError, Unavailable
+from ...errors import (
+    CoterieError,
+    InvalidConfiguration,
+    NotFound,
+    Outcome,
+    PermissionDenied,
+    ProtocolError,
+    Unavailable,
+)
 from ...forks import keep_transport_from_children
 from ..common.waiters import Waiters
 from .config import Address, RabbitConfig

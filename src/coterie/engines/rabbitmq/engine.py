@@ -45,6 +45,8 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RabbitEngi
     except BaseException as error:
         await log.close()
         if isinstance(error, Unavailable):
-            error.hint = "the log needs the stream port, usually 5552: rabbitmq-plugins enable rabbitmq_stream"
+            error.hint = (
+                "the log needs the stream port, usually 5552: rabbitmq-plugins enable rabbitmq_stream"
+            )
         raise
     return RabbitEngine(log)

@@ -13,7 +13,18 @@ from typing import TypeVar
 from ...background import backoff_s
 from ...errors import Conflict, NotFound, Outcome, TooLarge, Unavailable, Unsupported
 from ...ports.entropy import Entropy
-from ...ports.log import Bounds, LogGuarantees, Record, Segment, clamp_offset, no_partition, validate_limit, validate_partition, validate_records, validate_topic
+from ...ports.log import (
+    Bounds,
+    LogGuarantees,
+    Record,
+    Segment,
+    clamp_offset,
+    no_partition,
+    validate_limit,
+    validate_partition,
+    validate_records,
+    validate_topic,
+)
 from ..common.batching import Batcher
 from .brokers import Brokers
 from .catalog import Catalog
@@ -84,7 +95,9 @@ class RabbitLog:
         weight = max(size / _MAX_BATCH_BYTES, len(messages) / _MAX_BATCH_RECORDS)
         return await self._appends[topic, partition].ask(messages, weight)
 
-    async def _append(self, topic: str, partition: int, appends: list[list[bytes]], deadline: float) -> list[int]:
+    async def _append(
+        self, topic: str, partition: int, appends: list[list[bytes]], deadline: float
+    ) -> list[int]:
         """Store appends as one sub-batch, and return the offset of the last record of each."""
         messages, id_ = list(chain.from_iterable(appends)), self._entropy.identifier().encode()
         attempt = partial(self._on_stream, topic, partition, lambda stream: stream.append(messages, id_))
@@ -156,6 +169,10 @@ class RabbitLog:
             try:
                 return await attempt()
             except Unavailable as error:
-                if error.outcome is not Outcome.NOT_APPLIED or self.brokers.closed or self._loop.time() > deadline:
+                if (
+                    error.outcome is not Outcome.NOT_APPLIED
+                    or self.brokers.closed
+                    or self._loop.time() > deadline
+                ):
                     raise
             await asyncio.sleep(backoff_s(next(failures), first_s=0.02, longest_s=0.5))

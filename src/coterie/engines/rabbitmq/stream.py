@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count, islice
 
@@ -33,7 +33,9 @@ _AT_LAST_CHUNK, _AT_OFFSET = b"\0\2", b"\0\4"
 _CREDIT = 64
 """How many chunks the broker may send ahead."""
 _RECENT_BYTES, _RECENT_CHUNKS = 512 * 1024, 256
-_READ_BYTES = 8 * 1024 * 1024
+_READ_BYTES = 4 * 1024 * 1024
+_READ_AHEAD = 7
+"""For how many more reads a fetch takes records. The broker needs much longer to seek than to send."""
 
 
 class Stream(Connection):
@@ -46,6 +48,8 @@ class Stream(Connection):
         """The offset after the last record that has arrived."""
         self._recent: deque[Chunk] = deque()
         self._recent_bytes = 0
+        self._fetched: Sequence[Chunk] = ()
+        """Older chunks that the last read has fetched. The next one is likely to continue there."""
         self._delivered = 0
         self._published = count(1)
         self._appends: dict[bytes, int] = {}
@@ -98,10 +102,13 @@ class Stream(Connection):
         await self.catch_up()
         if offset >= self.end:
             return ()
-        chunks: Iterable[Chunk] = self._recent
-        if not self._recent or offset < self._recent[0].first:
-            async with self._fetches:
-                chunks = await self._fetch(offset, limit)
+        chunks: Sequence[Chunk] = self._fetched
+        if self._recent and offset >= self._recent[0].first:
+            chunks, self._fetched = self._recent, ()
+        elif limit == 1:  # A lookup, or a search for the oldest record that has not expired.
+            chunks = await self._fetch(offset, 1, 0)
+        elif not chunks or not chunks[0].first <= offset <= chunks[-1].end - limit:
+            chunks = self._fetched = await self._fetch(offset, limit, _READ_AHEAD * limit)
         records = (stored for chunk in chunks if chunk.end > offset for stored in chunk.records(offset))
         return tuple(islice(records, limit))
 
@@ -117,10 +124,12 @@ class Stream(Connection):
     def close(self, reason: str = "was disconnected by the client") -> None:
         super().close(reason)
         self._recent.clear()
+        self._fetched = ()
 
-    async def _fetch(self, offset: int, limit: int) -> list[Chunk]:
-        """Return chunks from `offset` on, until they have `limit` records or many bytes, or reach the end."""
+    async def _fetch(self, offset: int, limit: int, ahead: int) -> list[Chunk]:
+        """Return chunks from `offset` on with `limit` records, and `ahead` more if they are small."""
         chunks: list[Chunk] = []
+        await self._fetches.acquire()
         # Ids are used in turn, because chunks can still arrive for a subscription that has just ended.
         subscription, end, granted = self._fetch_ids.popleft(), self.end, 1
 
@@ -133,15 +142,17 @@ class Stream(Connection):
                 await self.expect(arrived)
                 found = sum(chunk.end - max(chunk.first, offset) for chunk in chunks)
                 size = sum(len(chunk.data) for chunk in chunks)
-                if found >= limit or size >= _READ_BYTES or chunks[-1].end >= end:
+                full = size >= (_READ_BYTES if found < limit else _RECENT_BYTES)
+                if found >= limit + ahead or full or chunks[-1].end >= end:
                     return chunks
-                more = min(granted, _CREDIT, limit - found)
+                more = min(granted, _CREDIT, limit + ahead - found)
                 self._grant(subscription, more)
                 granted += more
         finally:
             self.subscriptions.pop(subscription, None)
             self.start(Command.UNSUBSCRIBE, bytes((subscription,)))
             self._fetch_ids.append(subscription)
+            self._fetches.release()
 
     def _follow(self, chunk: Chunk) -> None:
         self._grant(_TAIL, 1)
@@ -157,7 +168,9 @@ class Stream(Connection):
 
     async def _subscribe(self, id_: int, start: bytes, credit: int, deliver: Callable[[Chunk], None]) -> None:
         self.subscriptions[id_] = deliver
-        await self.call(Command.SUBSCRIBE, bytes((id_,)) + string(self.name) + start + credit.to_bytes(2) + table({}))
+        await self.call(
+            Command.SUBSCRIBE, bytes((id_,)) + string(self.name) + start + credit.to_bytes(2) + table({})
+        )
 
     def _grant(self, subscription: int, credit: int) -> None:
         self.send(Command.CREDIT, struct.pack(">BH", subscription, credit))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import shutil
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
@@ -34,6 +36,8 @@ It shadows the original module, because RabbitMQ calls that by name whatever `-e
 _SMALL_MACHINE = "+S 2:2 +SDcpu 1 +sbwt none +sbwtdcpu none +sbwtdio none +Q 65536"
 """Few threads and no busy waiting: the members share their processors with the tests."""
 _STARTED = b"Server startup complete"
+_ELECTED = re.compile(r"osiris_writer:init/1: name: (\S+) .* epoch: (\d+)")
+"""What a member logs when it becomes the leader of a stream."""
 
 
 def _find_above(programs: Sequence[Path], *patterns: str) -> Path:
@@ -169,10 +173,20 @@ class RabbitMQ(Driver):
             raise NotYet(f"{member.name} has not finished starting")
 
     async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
-        """Return the first candidate. The leaders of streams are spread over all members."""
+        """Return the member that leads the most streams, or the most with `of` in their names."""
         if not candidates:
             raise NotYet("no member reaches a majority")
-        return candidates[0]
+        elections = sorted(
+            (int(epoch), stream, member.index)
+            for member in self.site.members
+            for stream, epoch in _ELECTED.findall(member.log.read_text(errors="replace"))
+            if (of or "").replace(".", "_") in stream
+        )
+        led = Counter({stream: index for _, stream, index in elections}.values())
+        leader = max(reversed(candidates), key=lambda member: led[member.index])
+        if not led[leader.index] and (led or of):
+            raise NotYet(f"no member leads {of or 'a stream'}")
+        return leader
 
     def url(self, members: Sequence[Member]) -> str:
         url = super().url(members)

@@ -1,0 +1,64 @@
+"""How the keys and headers of events map to the messages of AMQP 0-9-1. No I/O."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from aiormq import spec
+
+from ...ports.external import as_bytes, as_text
+from ...ports.log import Record
+from ...ports.queue import Message
+
+__all__ = ["incoming", "outgoing"]
+
+_PROPERTIES = {
+    "content-type": "content_type",
+    "content-encoding": "content_encoding",
+    "amqp-correlation-id": "correlation_id",
+    "amqp-reply-to": "reply_to",
+    "amqp-type": "message_type",
+    "amqp-app-id": "app_id",
+}
+"""The headers of an event that are properties of a message."""
+_PERSISTENT = 2
+_MAX_PROPERTY_BYTES = 255
+
+
+def outgoing(message: Message, key_header: str) -> spec.Basic.Properties:
+    """Return the properties with which a message is published."""
+    headers: dict[str, Any] = {}
+    properties: dict[str, Any] = {}
+    for name, text in message.record.headers:
+        data = as_bytes(text)
+        if name.lower() in _PROPERTIES and len(text.encode()) <= _MAX_PROPERTY_BYTES:
+            properties[_PROPERTIES[name.lower()]] = text
+        else:
+            headers[name] = text if data == text.encode() else bytearray(data)
+    if message.record.key and key_header:
+        headers[key_header] = message.record.key
+    return spec.Basic.Properties(
+        delivery_mode=_PERSISTENT, message_id=message.id, headers=headers, **properties
+    )
+
+
+def incoming(body: bytes, properties: spec.Basic.Properties, routing_key: str, key_header: str) -> Message:
+    """Return a delivered message. Its key is in `key_header`, or is the routing key if that is empty."""
+    headers = {name: _text(value) for name, value in (properties.headers or {}).items()}
+    key = headers.pop(key_header, "") if key_header else _text(routing_key)
+    for name, attribute in _PROPERTIES.items():
+        if value := getattr(properties, attribute):
+            headers[name] = _text(value)
+    headers["amqp-routing-key"] = routing_key
+    return Message(Record(body, key, tuple(headers.items())), properties.message_id or "")
+
+
+def _text(value: object) -> str:
+    """Return a value of a header as text: numbers, lists and tables as JSON."""
+    if isinstance(value, str):
+        return as_text(value.encode())
+    if isinstance(value, bytes | bytearray):
+        return as_text(bytes(value))
+    return value.isoformat() if isinstance(value, datetime) else msgspec.json.encode(value).decode()

@@ -1,0 +1,257 @@
+"""`Queue` on AMQP 0-9-1: a quorum queue or classic queue that another program has declared."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+from urllib.parse import quote
+
+import aiormq
+from aiormq import exceptions
+from aiormq.abc import AbstractChannel, DeliveredMessage
+from aiormq.connection import TransportFactory
+
+from ...errors import (
+    CoterieError,
+    InvalidConfiguration,
+    Outcome,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    Unavailable,
+)
+from ...forks import keep_transport_from_children
+from ...ports.entropy import Entropy
+from ...ports.queue import Message
+from .config import Address, RabbitConfig
+from .messages import incoming, outgoing
+
+__all__ = ["AmqpQueue", "open_topic"]
+
+_HEARTBEAT_S = 10
+_CLOSE_S = 2.0
+_CONSUMER = "coterie"
+
+
+class _Link(TransportFactory):
+    """A connection with one channel. It connects when it is needed, to the first broker that answers."""
+
+    def __init__(self, config: RabbitConfig) -> None:
+        self.channel: AbstractChannel | None = None
+        self.closed = False
+        self._config = config
+        self._servers = deque(config.servers)
+        self._connection: aiormq.Connection | None = None
+        self._transport: asyncio.WriteTransport | None = None
+        self._lock = asyncio.Lock()
+
+    async def create(self, url: Any, **kwargs: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open the socket for aiormq, so that we can abort it and keep it from forked children."""
+        reader, writer = await asyncio.open_connection(url.host, url.port, ssl=self._config.tls)
+        self._transport = writer.transport
+        keep_transport_from_children(writer.transport)
+        return reader, writer
+
+    async def open(self) -> AbstractChannel:
+        """Return the channel. All errors have the outcome `not_applied`."""
+        async with self._lock:
+            attempts = len(self._servers)
+            while self.channel is None or self.channel.is_closed:
+                await self.disconnect()
+                if self.closed:
+                    raise Unavailable("the queue is closed", outcome=Outcome.NOT_APPLIED)
+                attempts -= 1
+                server = self._servers[0]
+                self._servers.rotate(-1)
+                with suppress(*([Unavailable] if attempts > 0 else [])):
+                    await self._connect(server)
+            return self.channel
+
+    async def _connect(self, server: Address) -> None:
+        config = self._config
+        user, password, host = (
+            quote(each, safe="") for each in (config.user, config.password, config.virtual_host)
+        )
+        url = f"amqp://{user}:{password}@{server}/{host}?heartbeat={_HEARTBEAT_S}&name=coterie"
+        async with self.guarded(Outcome.NOT_APPLIED):
+            self._connection = connection = aiormq.Connection(url, transport_factory=self)
+            await connection.connect()
+            self.channel = await connection.channel()
+
+    @asynccontextmanager
+    async def guarded(self, outcome: Outcome = Outcome.UNKNOWN) -> AsyncIterator[None]:
+        """Limit the time of calls to aiormq, and translate their errors."""
+        try:
+            async with asyncio.timeout(self._config.answer_timeout_s):
+                yield
+        except (Exception, asyncio.CancelledError) as error:
+            task = asyncio.current_task()
+            if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
+                raise  # Otherwise aiormq has cancelled its own work, because the connection is lost.
+            if isinstance(error, TimeoutError) and self._transport is not None:
+                self._transport.abort()
+            raise _translated(error, self._config, outcome) from error
+
+    async def disconnect(self) -> None:
+        """Close the connection. The broker takes back the messages that are not acknowledged."""
+        connection, transport = self._connection, self._transport
+        self._connection = self._transport = self.channel = None
+        try:
+            if connection is not None:
+                with suppress(Exception):
+                    await connection.close(timeout=_CLOSE_S)
+        finally:
+            if transport is not None and not transport.is_closing():
+                transport.abort()
+
+
+def _translated(error: BaseException, config: RabbitConfig, outcome: Outcome) -> CoterieError:
+    where = f"the queue {config.queue!r} of {config.server_name}"
+    if isinstance(error, exceptions.PublishError):
+        hint = "does it exist, and is it bound to the exchange with the routing key?"
+        return InvalidConfiguration(f"a message did not reach {where}", hint=hint, outcome=outcome)
+    if isinstance(error, exceptions.DeliveryError):
+        return Overloaded(f"{where} did not accept a message", hint="it may be full", outcome=outcome)
+    text = str(error) or "no answer"
+    if isinstance(error, exceptions.ChannelNotFoundEntity) and "NOT_FOUND - no " in text:
+        return InvalidConfiguration(f"{where}: {text}", hint="its owner must declare it; Coterie does not")
+    if isinstance(error, exceptions.ProbableAuthenticationError | exceptions.ChannelAccessRefused):
+        return PermissionDenied(f"{where}: {text}")
+    if isinstance(error, exceptions.InvalidFrameError) and "Connection.OpenOk" in text:
+        return PermissionDenied(f"{where}: the user cannot open the virtual host {config.virtual_host!r}")
+    return Unavailable(f"{where} cannot be reached: {text}", outcome=outcome)
+
+
+class AmqpQueue:
+    """Sends and receives over separate connections: a broker that is short of memory blocks only senders."""
+
+    def __init__(self, config: RabbitConfig) -> None:
+        self._config = config
+        self._exchange = config.options.get("exchange", "")
+        self._routing_key = config.options.get("routing_key", config.queue)
+        self._key_header = config.options.get("key_header", "key")
+        self._sender, self._receiver = _Link(config), _Link(config)
+        self._consuming = False
+        self._arrived: list[tuple[int, Message]] = []
+        self._returned: list[tuple[int, Message]] = []
+        """The messages that the caller has, with their delivery tags. These are valid on one channel only."""
+        self._channel: AbstractChannel | None = None
+        self._changed = asyncio.Event()
+        self._unreadable = ""
+
+    async def check(self) -> None:
+        channel = await self._sender.open()
+        async with self._sender.guarded(Outcome.NOT_APPLIED):
+            await channel.queue_declare(self._config.queue, passive=True)
+
+    async def send(self, messages: Sequence[Message]) -> None:
+        channel = await self._sender.open()
+        async with self._sender.guarded():
+            sending = [self._publish(channel, message) for message in messages]
+            for result in await asyncio.gather(*sending, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+
+    async def _publish(self, channel: AbstractChannel, message: Message) -> None:
+        by_key = self._exchange and not self._key_header and message.record.key
+        await channel.basic_publish(
+            message.record.value,
+            exchange=self._exchange,
+            routing_key=by_key or self._routing_key,
+            properties=outgoing(message, self._key_header),
+            mandatory=True,
+        )
+
+    async def receive(self, prefetch: int) -> Sequence[Message]:
+        while True:
+            self._changed.clear()
+            if self._channel is not None and self._channel.is_closed:
+                self._closed(self._channel.closing)
+                await self.release()
+                raise Unavailable(f"the connection to {self._config.server_name} was lost")
+            if self._arrived:
+                return self._take(prefetch)
+            if self._consuming:
+                await self._changed.wait()
+            else:
+                await self._consume(prefetch)
+
+    async def _consume(self, prefetch: int) -> None:
+        if self._unreadable:
+            # Each new attempt would count as a failed delivery of the good messages behind that one.
+            raise ProtocolError(
+                f"the queue {self._config.queue!r} has a message whose properties cannot be read: {self._unreadable}",
+                hint="ids and names of headers must be UTF-8: remove the message, then restart this node",
+            )
+        if self._channel is None:
+            self._channel = await self._receiver.open()
+            self._channel.closing.add_done_callback(self._closed)
+            self._channel.on_consumer_cancel_callbacks.add(self._cancelled)
+        async with self._receiver.guarded():
+            await self._channel.basic_qos(prefetch_count=prefetch)
+            self._consuming = True
+            await self._channel.basic_consume(self._config.queue, self._delivered, consumer_tag=_CONSUMER)
+
+    async def _delivered(self, delivery: DeliveredMessage) -> None:
+        if delivery.channel is self._channel:
+            message = incoming(
+                delivery.body, delivery.header.properties, delivery.routing_key or "", self._key_header
+            )
+            self._arrived.append((delivery.delivery_tag or 0, message))
+            self._changed.set()
+
+    def _cancelled(self, _frame: object) -> None:
+        """Note that the broker has ended the deliveries, for instance because the queue was deleted."""
+        self._consuming = False
+        self._changed.set()
+
+    def _closed(self, closing: asyncio.Future[Any]) -> None:
+        if not closing.cancelled() and isinstance(closing.exception(), exceptions.InvalidFrameError):
+            self._unreadable = str(closing.exception())
+        self._changed.set()
+
+    def _take(self, limit: int) -> list[Message]:
+        taken, self._arrived = self._arrived[:limit], self._arrived[limit:]
+        self._returned += taken
+        return [message for _, message in taken]
+
+    async def acknowledge(self, *, leave: Collection[Message] = ()) -> None:
+        returned, self._returned = self._returned, []
+        async with self._receiver.guarded():
+            for tag, message in returned:
+                if self._channel is not None and message not in leave:
+                    await self._channel.basic_ack(tag)
+
+    async def pause(self) -> Sequence[Message]:
+        if self._channel is not None and self._consuming:
+            self._consuming = False
+            async with self._receiver.guarded():
+                await self._channel.basic_cancel(_CONSUMER)
+        return self._take(len(self._arrived))
+
+    async def release(self) -> None:
+        channel = self._channel
+        self._channel, self._consuming, self._arrived, self._returned = None, False, [], []
+        self._changed.set()
+        try:
+            if channel is not None:
+                with suppress(
+                    CoterieError
+                ):  # The broker handles the last acknowledgements before it answers.
+                    async with self._receiver.guarded(), asyncio.timeout(_CLOSE_S):
+                        await channel.close()
+        finally:
+            await self._receiver.disconnect()
+
+    async def close(self) -> None:
+        self._sender.closed = self._receiver.closed = True
+        await self.release()
+        await self._sender.disconnect()
+
+
+def open_topic(url: str, *, entropy: Entropy) -> AmqpQueue:
+    """Return the queue at `amqp://user:password@host:5672/virtual-host/queue`, without connecting yet."""
+    return AmqpQueue(RabbitConfig.of_queue(url))
