@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from datetime import datetime
 from typing import Any
 
@@ -12,7 +13,7 @@ from ...ports.external import as_bytes, as_text
 from ...ports.log import Record
 from ...ports.queue import Message
 
-__all__ = ["incoming", "outgoing"]
+__all__ = ["incoming", "outgoing", "shortened"]
 
 _PROPERTIES = {
     "content-type": "content_type",
@@ -27,6 +28,12 @@ _PERSISTENT = 2
 _MAX_PROPERTY_BYTES = 255
 
 
+def shortened(text: str) -> str:
+    """Return `text`, or its hash if it is too long for AMQP. An error would block the outbox."""
+    data = text.encode()
+    return text if len(data) <= _MAX_PROPERTY_BYTES else hashlib.sha256(data).hexdigest()
+
+
 def outgoing(message: Message, key_header: str) -> spec.Basic.Properties:
     """Return the properties with which a message is published."""
     headers: dict[str, Any] = {}
@@ -36,11 +43,11 @@ def outgoing(message: Message, key_header: str) -> spec.Basic.Properties:
         if name.lower() in _PROPERTIES and len(text.encode()) <= _MAX_PROPERTY_BYTES:
             properties[_PROPERTIES[name.lower()]] = text
         else:
-            headers[name] = text if data == text.encode() else bytearray(data)
+            headers[shortened(name)] = text if data == text.encode() else bytearray(data)
     if message.record.key and key_header:
         headers[key_header] = message.record.key
     return spec.Basic.Properties(
-        delivery_mode=_PERSISTENT, message_id=message.id, headers=headers, **properties
+        delivery_mode=_PERSISTENT, message_id=shortened(message.id), headers=headers, **properties
     )
 
 

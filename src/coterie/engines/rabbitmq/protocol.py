@@ -109,7 +109,7 @@ def message(record: Record) -> bytes:
 
 
 def sub_batch(messages: Sequence[bytes], id_: bytes) -> bytes:
-    """Return an entry with `messages`. The first gets the message id `id_`, by which `Chunk.find` finds it."""
+    """Return an entry with `messages`. The first gets the message id `id_`, for `Chunk.find`."""
     named = [_properties(id_) + messages[0], *messages[1:]]
     data = b"".join([_SIZE.pack(len(each)) + each for each in named])
     return _SUB_BATCH.pack(_UNCOMPRESSED, len(messages), len(data), len(data)) + data

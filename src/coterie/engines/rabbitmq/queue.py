@@ -27,7 +27,7 @@ from ...forks import keep_transport_from_children
 from ...ports.entropy import Entropy
 from ...ports.queue import Message
 from .config import Address, RabbitConfig
-from .messages import incoming, outgoing
+from .messages import incoming, outgoing, shortened
 
 __all__ = ["AmqpQueue", "open_topic"]
 
@@ -160,7 +160,7 @@ class AmqpQueue:
         await channel.basic_publish(
             message.record.value,
             exchange=self._exchange,
-            routing_key=by_key or self._routing_key,
+            routing_key=shortened(by_key or self._routing_key),
             properties=outgoing(message, self._key_header),
             mandatory=True,
         )
@@ -183,7 +183,7 @@ class AmqpQueue:
         if self._unreadable:
             # Each new attempt would count as a failed delivery of the good messages behind that one.
             raise ProtocolError(
-                f"the queue {self._config.queue!r} has a message whose properties cannot be read: {self._unreadable}",
+                f"the queue {self._config.queue!r} has a message that cannot be read: {self._unreadable}",
                 hint="ids and names of headers must be UTF-8: remove the message, then restart this node",
             )
         if self._channel is None:
