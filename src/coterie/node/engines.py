@@ -27,6 +27,7 @@ from ..ports import (
     mask_url,
 )
 from ..ports.external import ExternalTopic
+from ..ports.queue import Queue
 from ..runtime import Block, Declarations, NodeConfig, Ports
 from ..state import Database
 from ..topics import Topic
@@ -135,16 +136,17 @@ def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[o
     return opened
 
 
-def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, ExternalTopic]:
+def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, ExternalTopic | Queue]:
     """Return the topics that belong to other programs. They connect when they are first used."""
-    opened: dict[object, ExternalTopic] = {}
+    opened: dict[object, ExternalTopic | Queue] = {}
     for topic in app.declared(Topic).values():
         if topic.at:
             engine = find_engine(topic.at)
             if not engine.open_topic:
                 raise Unsupported(f"{topic!r}: topics of others on {engine.name} cannot be read")
             opener: OpenTopic = load(engine, engine.open_topic)
-            opened[ExternalTopic, topic] = opener(topic.at, entropy=entropy)
+            found = opener(topic.at, entropy=entropy)
+            opened[Queue if isinstance(found, Queue) else ExternalTopic, topic] = found
     return opened
 
 

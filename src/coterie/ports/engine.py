@@ -12,6 +12,7 @@ from .clock import Clock
 from .entropy import Entropy
 from .external import ExternalTopic
 from .log import Log, LogGuarantees
+from .queue import Queue
 from .store import Store, StoreGuarantees
 from .wire import Wire, WireGuarantees
 
@@ -75,7 +76,7 @@ class OpenEngine(Protocol):
 class OpenTopic(Protocol):
     """The function that opens a topic which belongs to programs that know nothing of Coterie."""
 
-    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic:
+    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | Queue:
         """Return the topic that `url` names. It connects when it is first used."""
         ...
 

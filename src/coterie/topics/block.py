@@ -11,6 +11,7 @@ from typing import Any
 from ..background import Background
 from ..codec import fingerprint
 from ..errors import Unavailable, Unsupported
+from ..ports import Queue
 from ..ports.store import Entry
 from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
 from ..telemetry import Counter, Family, gauge
@@ -20,8 +21,9 @@ from .external import ExternalLog
 from .facts import LagMetrics
 from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
-from .keys import RELAY, Keys
+from .keys import INBOX, RELAY, Keys
 from .publishing import IDS_S, Publisher
+from .queues import Inbox, sending_topic
 from .relay import Relay, sweep
 from .subscription import Subscription
 from .topic import Topic
@@ -67,6 +69,8 @@ class TopicBlock(Block):
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
                 hint="add one that does: etcd+nats, for instance",
             )
+        sending = {each: sending_topic(runtime, each) for each in topics if (Queue, each) in runtime.bindings}
+        topics += sending.values()
         for topic in topics:
             publisher = Publisher(runtime, self._keys, topic)
             self._publishers[topic] = runtime.bindings[topic] = publisher
@@ -75,6 +79,8 @@ class TopicBlock(Block):
         views = runtime.app.declared(View).values()
         for view in views:
             view.tables.bind(runtime)
+        for topic, sender in sending.items():
+            self._publishers[topic].sender = self._publishers[sender]
         if topics and runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             units = [
@@ -87,6 +93,7 @@ class TopicBlock(Block):
                     for each in subscriptions
                 ),
                 *(coordinator_unit(runtime, view) for view in views),
+                *self._inboxes(sending),
             ]
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
             self._lag = LagMetrics(self._groups, self._background)
@@ -106,6 +113,18 @@ class TopicBlock(Block):
             for topic, publisher in self._publishers.items():
                 if plan := plans.get(prefix + topic.name):
                     publisher.expect(len(read_plan(plan)))
+
+    def _inboxes(self, topics: Iterable[Topic[Any]]) -> Iterable[Unit]:
+        """Yield an inbox for each of these topics that has a subscriber. The others only send."""
+        for topic in topics:
+            if groups := [
+                each for each in self.runtime.app.declared(Subscription).values() if each.topic is topic
+            ]:
+                yield Unit(
+                    f"{INBOX}/{topic.name}",
+                    1,
+                    partial(Inbox, publisher=self._publishers[topic], groups=groups),
+                )
 
     def _relay(self, topic: Topic[Any], owner: Ownership) -> Worker:
         return Relay(owner, topic, self._publishers[topic])

@@ -16,10 +16,12 @@ from __future__ import annotations
 
 from ..runtime.names import quoted
 
-__all__ = ["RELAY", "Keys"]
+__all__ = ["INBOX", "RELAY", "Keys"]
 
 RELAY = "-"
 """The group that looks after the partitions themselves. No other group can have this name."""
+INBOX = "-inbox"
+"""The group that takes messages from a queue of another program."""
 
 
 class Keys:

@@ -6,14 +6,15 @@ import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from ..context import CURRENT
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
 from ..ports import Log, Store
-from ..ports.log import Record, validate_records
+from ..ports.external import ExternalTopic
+from ..ports.log import ExpiringLog, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime
 from ..state.fencing import commit_fenced, commit_step
@@ -54,12 +55,15 @@ class Publisher:
     """Writes events to the partitions of a topic, and reads them."""
 
     def __init__(self, runtime: Runtime, keys: Keys, topic: Topic[Any]) -> None:
-        log = ExternalLog(runtime, keys, topic) if topic.at else runtime.ports.log
+        external = (ExternalTopic, topic) in runtime.bindings
+        log = ExternalLog(runtime, keys, topic) if external else runtime.ports.log
         assert log is not None  # noqa: S101 - the block has seen to it
         self.log: Log = log
         self.name: str = f"{runtime.app.name}.{topic.name}"
         """What the Log calls the topic."""
         self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
+        self.sender: Publisher = self
+        """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self._runtime = runtime
         self._topic = topic
         self._keys = keys
@@ -78,8 +82,12 @@ class Publisher:
 
     async def create(self) -> None:
         """Create the topic in the Log, if it is not there."""
+        topic = self._topic
         try:
-            await self.log.create(self.name, self._topic.partitions)
+            if self.log.guarantees.trims:
+                await self.log.create(self.name, topic.partitions)
+            else:
+                await cast("ExpiringLog", self.log).create(self.name, topic.partitions, topic.retention_s)
         except Conflict as error:
             raise self._wrong_partitions(str(error)) from error
         self._created = True

@@ -66,7 +66,8 @@ class Relay:
         self._later = keys.later(topic.name, owner.partition)
         self._relay = keys.relay(topic.name, owner.partition)
         self._told = asyncio.Event()
-        self._trim_at = math.inf if topic.at else 0.0
+        trims = publisher.log is runtime.ports.log and publisher.log.guarantees.trims
+        self._trim_at = 0.0 if trims else math.inf
 
     async def finish(self, within_s: float) -> None:
         """Do nothing: the next relay continues wherever this one stops."""

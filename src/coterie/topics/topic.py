@@ -70,7 +70,7 @@ class Topic(Generic[E]):
         self.format: Format = unbound.bind(self.codec, url.scheme, url.path.strip("/") or name)
         self.has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
-        self._key = key
+        self.key: Callable[[E], str] | None = key
         self._subscribe = subscribe
         self.holds_dead_letters: bool = False
 
@@ -83,7 +83,7 @@ class Topic(Generic[E]):
         letters = Topic(
             f"{self.name}{_DEAD}",
             self.type,
-            key=self._key,
+            key=self.key,
             partitions=1,
             retention_s=self.retention_s,
             subscribe=self._subscribe,
@@ -103,7 +103,7 @@ class Topic(Generic[E]):
 
     def staged(self, event: E, after_s: float) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
-        publisher = self.binding()
+        publisher = self.binding().sender
         put, partition = publisher.stage(self.outgoing(event), after_s)
         return put, partial(publisher.wake, partition)
 
@@ -131,12 +131,12 @@ class Topic(Generic[E]):
             outgoing = self.outgoing(event, key, headers)
         except Pending:
             outgoing = await when_ready(self.outgoing, event, key, headers)
-        await self.binding().publish(outgoing, id, after_s)
+        await self.binding().sender.publish(outgoing, id, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
         await self.format.prepare()
-        await self.binding().publish_many(map(self.outgoing, events))
+        await self.binding().sender.publish_many(map(self.outgoing, events))
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
@@ -156,7 +156,7 @@ class Topic(Generic[E]):
                 hint="put what is large elsewhere, and publish where it is",
             )
         if key is None:
-            key = "" if self._key is None else self._key(event)
+            key = "" if self.key is None else self.key(event)
         if isinstance(key, bytes):
             key = as_text(key)
         if type(key) is not str or len(key) > 200:

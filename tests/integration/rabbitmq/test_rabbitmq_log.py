@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import count
-from pathlib import Path
 
 import aiormq
 import pytest
@@ -19,7 +18,7 @@ from coterie.engines.rabbitmq.log import RabbitLog
 from coterie.engines.rabbitmq.queue import open_topic
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable, Unsupported
-from coterie.node import open_engine
+from coterie.node import Node, NodeConfig, open_engine
 from coterie.testing import lab
 from coterie.testing.conformance.log.fixture import TOPIC, append, everything, values
 
@@ -40,7 +39,7 @@ async def log_in(url: str) -> None:
 
 
 async def test_a_killed_broker_keeps_every_acknowledged_append_whole(
-    broker: lab.Cluster, log: RabbitLog
+    crash: Callable[[str], Awaitable[None]], log: RabbitLog
 ) -> None:
     await log.create(TOPIC, 1)
     acknowledged: dict[int, bytes] = {}
@@ -60,7 +59,7 @@ async def test_a_killed_broker_keeps_every_acknowledged_append_whole(
     wanted = float("inf")
     writers = asyncio.gather(*map(write, range(3)))
     await log.wait(TOPIC, 0, 1000)
-    await broker.restart(0)
+    await crash("rabbit_stream_coordinator")
     wanted = len(acknowledged) + 100
     await writers
     found = await everything(log, limit=50)
@@ -95,13 +94,11 @@ async def test_the_broker_deletes_expired_segments(log: RabbitLog, monkeypatch: 
     assert (await log.bounds("forever", 0)).first == first
 
 
-async def test_a_node_refuses_a_longer_retention_than_its_streams_have(
-    broker: lab.Cluster, tmp_path: Path
-) -> None:
+async def test_a_node_refuses_a_longer_retention_than_its_streams_have(broker: lab.Cluster) -> None:
     async def start(retention_s: int) -> None:
         app = App("shop")
         app.topic("orders", str, partitions=1, retention_s=retention_s)
-        async with app.node(store=f"sqlite:///{tmp_path}/state.db", log=broker.url):
+        async with Node(app, NodeConfig(store="memory:", log=broker.url, http="off")):
             pass
 
     await start(3600)

@@ -275,19 +275,19 @@ async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> Non
 
 
 async def test_each_message_counts_once_while_nodes_and_the_broker_are_killed(
-    broker: lab.Cluster, owner: Owner
+    crash: Callable[[str], Awaitable[None]], owner: Owner
 ) -> None:
     app, up_to = ledger(owner.url)
     await owner.send_jobs([number // 2 for number in range(1200)])  # The sender repeats each message.
     await owner.connection.close()
     async with Cluster(app, nodes=2) as cluster:
         await up_to(0)
-        await broker.restart(0)
+        await crash(owner.queue)
         await owner.connect()
         await owner.send_jobs(range(600, 900))
         await up_to(600)
-        for node in range(2):
-            await cluster.kill(node)
-            await cluster.restart(node)
+        for _ in range(2):
+            await cluster.kill(0)
+            await cluster.add()
         await app.topics["jobs"].publish(Job(900), id="last")
         assert sorted(await up_to(900)) == list(range(901))
