@@ -122,7 +122,8 @@ class Inbox:
                 await self._store.get(self._keys.cursor(each.name, partition)) for each in self._groups
             ]
             position = min(0 if entry is None else read_cursor(entry.value).position for entry in cursors)
-            return len(outbox) + max(0, bounds.next - max(bounds.first, position))
+            start = max(bounds.first, position)
+            return len(outbox) + await self._publisher.count(partition, start, bounds.next)
 
         return sum(await asyncio.gather(*map(backlog, range(self._topic.partitions))))
 
