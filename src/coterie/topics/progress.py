@@ -49,6 +49,8 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     parked: Mapping[str, Parked] = {}
     rewound: int | None = None
     """The offset from which a replay was ordered, until a consumer has cleared the journal for it."""
+    retrying: int = 0
+    """How many unfinished events have failed, or wait behind one that has."""
 
     @property
     def committed(self) -> int:
@@ -119,7 +121,11 @@ class Progress:
     def cursor(self) -> Cursor:
         """Return what another consumer needs to continue from here."""
         offsets = sorted([event.offset for lane in self._lanes.values() for event in lane.events])
-        return Cursor(self.position, tuple(offsets), self._number, dict(self.parked))
+        failed = {key: len(lane.events) for key, lane in self.stuck.items() if lane.failures}
+        retrying = sum(failed.values()) + sum(
+            rest.count for key, rest in self.parked.items() if key in failed
+        )
+        return Cursor(self.position, tuple(offsets), self._number, dict(self.parked), retrying=retrying)
 
     # Events come in.
 

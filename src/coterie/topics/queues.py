@@ -27,7 +27,7 @@ from ..runtime import Retention, Runtime, read_all
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
 from .handling import OUTAGES
-from .progress import read_cursor
+from .progress import Cursor, read_cursor
 from .publishing import IDS_S, Publisher
 
 if TYPE_CHECKING:
@@ -113,17 +113,20 @@ class Inbox:
             await asyncio.sleep(_POLL_S)
 
     async def _backlog(self) -> int:
-        """Return how many events lie ahead of the slowest group. Those that wait for a retry do not."""
+        """Return how many events the slowest group has yet to handle, except those with a failing key."""
 
         async def backlog(partition: int) -> int:
             outbox = await read_all(self._store, self._keys.outbox(self._topic.name, partition))
             bounds = await self._publisher.log.bounds(self._publisher.name, partition)
-            cursors = [
-                await self._store.get(self._keys.cursor(each.name, partition)) for each in self._groups
-            ]
-            position = min(0 if entry is None else read_cursor(entry.value).position for entry in cursors)
-            start = max(bounds.first, position)
-            return len(outbox) + await self._publisher.count(partition, start, bounds.next)
+            lags = []
+            for group in self._groups:
+                entry = await self._store.get(self._keys.cursor(group.name, partition))
+                cursor = Cursor(bounds.first) if entry is None else read_cursor(entry.value)
+                unread = await self._publisher.count(
+                    partition, max(bounds.first, cursor.position), bounds.next
+                )
+                lags.append(unread + cursor.unfinished - cursor.retrying)
+            return len(outbox) + max(lags)
 
         return sum(await asyncio.gather(*map(backlog, range(self._topic.partitions))))
 

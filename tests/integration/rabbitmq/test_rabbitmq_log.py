@@ -98,8 +98,9 @@ async def test_a_node_refuses_a_longer_retention_than_its_streams_have(broker: l
     async def start(retention_s: int) -> None:
         app = App("shop")
         app.topic("orders", str, partitions=1, retention_s=retention_s)
-        async with Node(app, NodeConfig(store="memory:", log=broker.url, http="off")):
-            pass
+        node = Node(app, NodeConfig(store="memory:", log=broker.url, http="off"))
+        await node.start()
+        await node.close()
 
     await start(3600)
     await start(60)

@@ -108,7 +108,7 @@ async def test_an_app_without_a_subscriber_only_sends(owner: Owner) -> None:
     app = App("sender")
     jobs = app.topic("jobs", Job, at=owner.url, key=lambda job: job.customer, format=CloudEvents("/a", "job"))
 
-    @app.transaction
+    @app.transactional
     async def order(txn: Transaction) -> None:
         txn.publish(jobs, Job(2))
 
@@ -210,6 +210,22 @@ async def test_a_backlog_stays_in_the_queue_for_other_consumers(
         go.set()
         handled += [await ours.get() for _ in range(19)]
     assert sorted(handled) == list(range(100))
+
+
+async def test_a_failing_key_does_not_stop_the_inbox(owner: Owner) -> None:
+    app, reached = App("worker"), asyncio.Event()
+    jobs = app.topic("jobs", Job, at=owner.url, key=lambda job: job.customer)
+
+    @jobs.subscribe(group="patient", concurrency=2, retry=Retry(attempts=100, base_s=5, longest_s=60))
+    async def work(job: Job) -> None:
+        if job.customer == "ada":
+            raise ValueError("not now")
+        reached.set()
+
+    await owner.send_jobs(range(20))
+    await owner.send(b'{"number": 20, "customer": "bob"}')
+    async with Cluster(app, nodes=1):
+        await reached.wait()
 
 
 def fail_once(patch: pytest.MonkeyPatch, point: str) -> asyncio.Event:

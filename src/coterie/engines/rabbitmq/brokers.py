@@ -26,8 +26,8 @@ class Brokers:
     """The cluster as one client sees it. Each method makes a single attempt."""
 
     def __init__(self, config: RabbitConfig) -> None:
-        self.closed = False
-        self.connections_made = 0
+        self.closed: bool = False
+        self.connections_made: int = 0
         self._config = config
         self._servers = cycle(config.servers)
         self._connections: dict[Address | str, asyncio.Task[Any]] = {}

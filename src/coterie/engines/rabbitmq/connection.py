@@ -48,7 +48,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, config: RabbitConfig, address: Address) -> None:
         self.address = address
-        self.closed = ""
+        self.closed: str = ""
         """Why the connection is closed; empty while it is open."""
         self.subscriptions: dict[int, Callable[[Chunk], None]] = {}
         self._config = config

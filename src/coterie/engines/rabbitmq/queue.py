@@ -14,6 +14,7 @@ from aiormq import exceptions
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.connection import TransportFactory
 
+from ...background import wait_at_most
 from ...errors import (
     CoterieError,
     InvalidConfiguration,
@@ -32,6 +33,7 @@ from .messages import incoming, outgoing, shortened
 __all__ = ["AmqpQueue", "open_topic"]
 
 _HEARTBEAT_S = 10
+_PROBE_S = 5.0
 _CLOSE_S = 2.0
 _CONSUMER = "coterie"
 
@@ -41,7 +43,7 @@ class _Link(TransportFactory):
 
     def __init__(self, config: RabbitConfig) -> None:
         self.channel: AbstractChannel | None = None
-        self.closed = False
+        self.closed: bool = False
         self._config = config
         self._servers = deque(config.servers)
         self._connection: aiormq.Connection | None = None
@@ -174,10 +176,19 @@ class AmqpQueue:
                 raise Unavailable(f"the connection to {self._config.server_name} was lost")
             if self._arrived:
                 return self._take(prefetch)
-            if self._consuming:
-                await self._changed.wait()
-            else:
+            if not self._consuming:
                 await self._consume(prefetch)
+            await wait_at_most(self._changed, _PROBE_S)
+            if not self._changed.is_set():
+                await self._probe()
+
+    async def _probe(self) -> None:
+        """Start over if the queue has no consumer: RabbitMQ 3.10 deletes quorum queues without notice."""
+        if self._channel is not None:
+            async with self._receiver.guarded():
+                state = await self._channel.queue_declare(self._config.queue, passive=True)
+            if not state.consumer_count:
+                await self.release()
 
     async def _consume(self, prefetch: int) -> None:
         if self._unreadable:

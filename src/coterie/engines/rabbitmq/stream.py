@@ -44,7 +44,7 @@ class Stream(Connection):
     def __init__(self, config: RabbitConfig, leader: Address, name: str) -> None:
         super().__init__(config, leader)
         self.name = name
-        self.end = 0
+        self.end: int = 0
         """The offset after the last record that has arrived."""
         self._recent: deque[Chunk] = deque()
         self._recent_bytes = 0

@@ -69,7 +69,7 @@ class RabbitMQ(Driver):
         read_version=lambda program: _application(program).name.removeprefix("rabbit-"),
     )
     scheme = "rabbitmq"
-    timeout_s = 300.0
+    timeout_s: ClassVar[float] = 300.0
 
     def _erlang(self, variables: dict[str, object], *arguments: str) -> list[str]:
         programs = [self.binary.path, Path(shutil.which("erl") or self.binary.path)]
