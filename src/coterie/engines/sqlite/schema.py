@@ -188,6 +188,9 @@ class _Content(NamedTuple):
 def _content_of(path: Path) -> _Content | None:
     """Return what is in the file; None if that is no database, or its tables are still in the log."""
     with suppress(sqlite3.Error, LookupError), closing(_connect_without_log(path)) as connection:
+        # During a checkpoint, the header counts pages that the file does not have yet. Without this pragma,
+        # SQLite takes that for corruption. The connection stays read-only.
+        connection.execute("PRAGMA writable_schema = ON")
         [schema] = connection.execute("PRAGMA schema_version").fetchone()
         meta = dict(connection.execute("SELECT name, value FROM meta"))
         return _Content(meta.get("id", ""), schema, meta["revision"])

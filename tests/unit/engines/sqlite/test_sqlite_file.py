@@ -14,7 +14,7 @@ import pytest
 from sqlite_sample import configure_writer, opened, put
 
 from coterie.engines.sqlite.config import SqliteConfig
-from coterie.engines.sqlite.schema import connect, prepare
+from coterie.engines.sqlite.schema import OpenFile, connect, prepare
 from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outcome, Unavailable
 
 LATER = (2).to_bytes(4, "big")
@@ -186,3 +186,13 @@ async def test_a_full_file_keeps_what_was_acknowledged(tmp_path: Path) -> None:
         await configure_writer(leader, "max_page_count = 10000")
         assert await put(follower, "after", bytes(3000)) == before + 1
         assert {entry.key for entry in (await follower.store.scan("key-")).entries} == set(done)
+
+
+async def test_a_checkpoint_under_way_is_not_taken_for_a_replaced_file(good: bytes, tmp_path: Path) -> None:
+    path = tmp_path / "good.db"
+    (tmp_path / "good.db-wal").touch()
+    file, before = OpenFile(path), path.stat().st_ctime_ns
+    pages = int.from_bytes(good[28:32]) + 100  # A checkpoint writes the header first, and new pages last.
+    while path.stat().st_ctime_ns == before:
+        path.write_bytes(good[:28] + pages.to_bytes(4) + good[32:])
+    file.check()
