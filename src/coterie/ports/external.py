@@ -3,7 +3,7 @@
 It is read by offset, like a topic of the `Log`. But its owner decides how many partitions it has, which key
 goes to which, and how long records are kept.
 
-Other programs write things that a `Record` has no place for. Engines map them without loss:
+Other programs write things that a `Record` has no place for. Engines map them like this:
 
 * Keys and headers that are not text go through `as_text` and `as_bytes`.
 * A record without a value has an empty one, and the header `TOMBSTONE`.
@@ -12,7 +12,7 @@ Other programs write things that a `Record` has no place for. Engines map them w
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol, runtime_checkable
 
 from .log import Bounds, LogGuarantees, Record, Segment
@@ -21,6 +21,7 @@ __all__ = [
     "ESCAPE",
     "TOMBSTONE",
     "ExternalTopic",
+    "GivenHeaders",
     "GroupMember",
     "HasGroups",
     "Rebalance",
@@ -34,6 +35,8 @@ TOMBSTONE = ("coterie-tombstone", "true")
 """The header of a record without a value, which says that its key was deleted."""
 _BINARY = re.compile(f"{ESCAPE}(?:[0-9a-f]{{2}})+")
 
+GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
+"""Headers as a publisher gives them. In pairs, a name can be repeated."""
 Rebalance = Callable[[frozenset[int]], Awaitable[None]]
 """Takes all partitions that a member now has, and returns when it has stopped working on any others."""
 

@@ -20,6 +20,7 @@ from ..codec import UNENCODABLE, Codec, result_codec
 from ..context import current
 from ..errors import Conflict, InvalidArgument, NotRunning, Outcome, Unavailable
 from ..ports.entropy import Entropy
+from ..ports.external import GivenHeaders
 from ..ports.participant import Branch, SqlConnection
 from ..ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
 from ..runtime import (
@@ -62,7 +63,9 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
 class Publishable(Protocol[E_contra]):
     """Where a transaction can publish events: a topic."""
 
-    def staged(self, event: E_contra, after_s: float) -> tuple[Put, Callable[[], None]]:
+    def staged(
+        self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
+    ) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
         ...
 
@@ -182,13 +185,22 @@ class Transaction:
         self._unread.pop(stored, None)
         self._deletes.add(stored)
 
-    def publish(self, topic: Publishable[E], event: E, *, after_s: float = 0.0) -> None:
+    def publish(
+        self,
+        topic: Publishable[E],
+        event: E,
+        *,
+        after_s: float = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = (),
+    ) -> None:
         """Publish `event` if the transaction commits, and only then: once, and `after_s` seconds later.
 
         Events of one transaction, or of one after the other, come in their order if they have the same key.
+        `key` and `headers` are as for `Topic.publish`.
         """
         self._check_open()
-        self._events.append(topic.staged(event, after_s))
+        self._events.append(topic.staged(event, after_s, key, headers))
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -22,6 +22,7 @@ from .facts import LagMetrics
 from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import INBOX, RELAY, Keys
+from .native import NativeConsumer, NativeGroup
 from .publishing import IDS_S, Publisher
 from .queues import Inbox, sending_topic
 from .relay import Relay, sweep
@@ -35,6 +36,12 @@ _SAVE_S = 1.0
 """The part of a shutdown that is kept for saving the cursors."""
 
 
+def _unit(name: str, topic: Topic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
+    """Return a unit with the partitions of `topic`."""
+    growing = (lambda: topic.partitions) if topic.at else None
+    return Unit(name, topic.partitions, work, growing=growing, **options)
+
+
 class TopicBlock(Block):
     """Publishes events, and lets the groups of this node handle them. Without topics, it does nothing."""
 
@@ -44,6 +51,7 @@ class TopicBlock(Block):
         super().__init__(runtime)
         self._keys = Keys(runtime.app.name)
         self._publishers: dict[Topic[Any], Publisher] = {}
+        self._native: dict[Subscription[Any], NativeGroup] = {}
         self._groups: Groups | None = None
         self._background = Background(runtime.ports.entropy.random)
         self._events = Counter(
@@ -83,13 +91,17 @@ class TopicBlock(Block):
             self._publishers[topic].sender = self._publishers[sender]
         if topics and runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
+            self._native = {each: NativeGroup(runtime, each) for each in subscriptions if each.native}
             units = [
+                *(_unit(f"{RELAY}/{each.name}", each, partial(self._relay, each)) for each in topics),
                 *(
-                    Unit(f"{RELAY}/{each.name}", each.partitions, partial(self._relay, each))
-                    for each in topics
-                ),
-                *(
-                    Unit(each.name, each.topic.partitions, partial(self._consume, each), each.handover_s)
+                    _unit(
+                        each.name,
+                        each.topic,
+                        partial(self._consume, each),
+                        handover_s=each.handover_s,
+                        planned=not each.native,
+                    )
                     for each in subscriptions
                 ),
                 *(coordinator_unit(runtime, view) for view in views),
@@ -131,7 +143,10 @@ class TopicBlock(Block):
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
         handler = Handler(self.runtime, subscription, self._events)
-        return Consumer(owner, handler, self._publishers[subscription.topic])
+        consumer = Consumer(owner, handler, self._publishers[subscription.topic])
+        return (
+            NativeConsumer(self._native[subscription], owner, consumer) if subscription.native else consumer
+        )
 
     async def prepare(self) -> None:
         # Before the node joins: one that cannot start must not be given partitions.
@@ -141,6 +156,8 @@ class TopicBlock(Block):
     async def run(self) -> None:
         if self._groups is not None:
             await self._groups.start()
+            for each, group in self._native.items():
+                self._background.run(f"the broker's group {each.name}", partial(group.run, self._groups))
             outboxes = {topic.name: publisher.outbox for topic, publisher in self._publishers.items()}
             self._background.run("sweeping the outboxes", partial(sweep, self.runtime, self._keys, outboxes))
 
@@ -159,9 +176,9 @@ class TopicBlock(Block):
         await self.close()
 
     async def close(self) -> None:
-        await self._background.stop()
         if self._groups is not None:
             await self._groups.close()
+        await self._background.stop()
         for publisher in self._publishers.values():
             await publisher.tail.close()
             await publisher.close()

@@ -66,6 +66,10 @@ class Unit(msgspec.Struct, frozen=True, eq=False):
     """Returns what works on a partition."""
     handover_s: float = 1.0
     """How long the work under way may take when its partition moves to another node."""
+    growing: Callable[[], int] | None = None
+    """Returns the current number of partitions, if other programs can add some."""
+    planned: bool = True
+    """If false, there is no plan, and `Groups.assign` says which partitions this node takes."""
 
 
 class Ownership:
@@ -163,6 +167,7 @@ class Groups:
         self._background = Background(runtime.ports.entropy.random)
         self._to_plan, self._to_take = asyncio.Event(), asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._assigned: dict[str, frozenset[int]] = {}
         self._assistants: dict[str, Sequence[str]] = {}
 
     async def start(self) -> None:
@@ -184,6 +189,27 @@ class Groups:
         """Stop at once, without a word to the Store. Idempotent."""
         self.leaving = True
         await self._background.stop()
+
+    def assign(self, unit: str, partitions: frozenset[int]) -> list[asyncio.Task[None]]:
+        """Work on these partitions of a unit without a plan. Return the tasks of those that are given up."""
+        self._assigned[unit] = partitions
+        self._to_take.set()
+        mine = (each for each in self.owned.values() if each.unit == unit)
+        return [self._tasks[each.key] for each in mine if each.partition not in partitions]
+
+    def _size(self, unit: Unit) -> int:
+        """Return the number of partitions. The last planner may have learned of new ones first."""
+        if unit.growing is None:
+            return unit.partitions
+        plan, _ = self._plans.get(unit.name, ((), ABSENT))
+        return max(unit.growing(), len(plan))
+
+    def _assignees(self, unit: Unit) -> Sequence[str]:
+        """Return the member that should own each partition, as far as this node knows."""
+        if unit.planned:
+            return self._plans.get(unit.name, ((), ABSENT))[0][: self._size(unit)]
+        mine = self._assigned.get(unit.name, ())
+        return [self.runtime.id if each in mine else "" for each in range(self._size(unit))]
 
     def assistants(self, ownership: Ownership) -> Sequence[str]:
         """Return the addresses of members without a partition of the unit that should help with this one."""
@@ -238,9 +264,10 @@ class Groups:
 
     def _wanted(self) -> dict[str, tuple[str, ...]]:
         """Return the plans that are not as they should be."""
-        members = {unit: [each.id for each in self._members(unit)] for unit in self.units}
-        before = {unit: self._plans.get(unit, ((), ABSENT))[0] for unit in self.units}
-        planned = plans(before, members, {unit: each.partitions for unit, each in self.units.items()})
+        sizes = {unit: self._size(each) for unit, each in self.units.items() if each.planned}
+        members = {unit: [each.id for each in self._members(unit)] for unit in sizes}
+        before = {unit: self._plans.get(unit, ((), ABSENT))[0] for unit in sizes}
+        planned = plans(before, members, sizes)
         return {unit: plan for unit, plan in planned.items() if plan and plan != before[unit]}
 
     async def _plan(self) -> NoReturn:
@@ -270,8 +297,7 @@ class Groups:
             self._to_take.clear()
             taking = []
             for unit in self.units.values():
-                plan, _ = self._plans.get(unit.name, ((), ABSENT))
-                for partition, member in enumerate(plan[: unit.partitions]):
+                for partition, member in enumerate(self._assignees(unit)):
                     key = self.keys.owner(unit.name, partition)
                     mine = self.owned.get(key)
                     holder, version = self._owners.get(key, ("", ABSENT))

@@ -42,6 +42,8 @@ class Options(TypedDict, Generic[E], total=False):
     """A handler that takes longer is cancelled, which is a failed attempt. 300 by default; may be `inf`."""
     handover_s: float
     """How long a running handler may take when its partition moves to another node. 1 by default."""
+    native: bool
+    """Whether to join Kafka's own consumer group of this name, and share the events with other programs."""
 
 
 class Subscribing(Protocol[E_co]):
@@ -68,6 +70,7 @@ class Subscription(Generic[E]):
         dead_letter: Topic[E] | bool = True,
         timeout_s: float = 300.0,
         handover_s: float = 1.0,
+        native: bool = False,
         ordered: bool = True,
         concurrency: int = 1,
         most: int = 1,
@@ -102,6 +105,7 @@ class Subscription(Generic[E]):
         self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
         self.timeout_s: float = timeout_s
         self.handover_s: float = handover_s
+        self.native: bool = native
         self.most: int = most
         self.within_s: float = within_s
         self.handler: Callable[..., Awaitable[None]] = handler

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from ..codec import UNENCODABLE, Codec, codec_for, type_name
 from ..context import current
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning
-from ..ports.external import TOMBSTONE, as_text
+from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.store import Put, validate_key
 from ..runtime import checked_name
@@ -28,7 +28,6 @@ __all__ = ["Topic"]
 
 E = TypeVar("E")
 
-GivenHeaders = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 
 _MOST_BYTES = 900_000
 _MOST_HEADER_BYTES = 32_000
@@ -101,10 +100,12 @@ class Topic(Generic[E]):
         """The topic, and that of its dead letters."""
         return self, self.dead_letters
 
-    def staged(self, event: E, after_s: float) -> tuple[Put, Callable[[], None]]:
+    def staged(
+        self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders
+    ) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
         publisher = self.binding().sender
-        put, partition = publisher.stage(self.outgoing(event), after_s)
+        put, partition = publisher.stage(self.outgoing(event, key, headers), after_s)
         return put, partial(publisher.wake, partition)
 
     async def publish(
