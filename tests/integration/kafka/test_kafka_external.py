@@ -21,7 +21,6 @@ from coterie import App, Transaction
 from coterie.errors import NotFound, Unsupported
 from coterie.testing import Cluster, lab
 from coterie.topics import CloudEvents, Event, Topic
-from coterie.topics.facts import stored_events
 
 pytestmark = [
     pytest.mark.slow("src/coterie/engines/kafka", "src/coterie/topics"),
@@ -141,7 +140,8 @@ async def test_bad_events_become_dead_letters_and_aborted_ones_are_skipped(clust
         while not events or await app.subscriptions["collectors/clicks"].lag():  # A marker is no lag.
             await asyncio.sleep(0.1)
         assert [each.value for each in events] == [Click("kept")]
-        while len(letters := [each.record async for _, each in stored_events(clicks.dead_letters)]) < 2:
+        dead = clicks.dead_letters.binding()
+        while len(letters := [each.record for each in (await dead.log.read(dead.name, 0, 0)).records]) < 2:
             await asyncio.sleep(0.1)
         assert letters[0].value == b"no json"
         assert "tombstone" in dict(letters[1].headers)["error"]

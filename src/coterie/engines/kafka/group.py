@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
 
 from confluent_kafka import OFFSET_END, Consumer, KafkaException, TopicPartition
@@ -17,37 +18,36 @@ from .errors import translated
 
 __all__ = ["KafkaMember"]
 
-_POLL_S = 0.1
+_POLL_S = 0.05
 _EAGER = {"range", "roundrobin"}
 """The assignors that take all partitions away in each rebalance."""
+
+
+_Request = Callable[[Consumer], list[TopicPartition]]
 
 
 class KafkaMember:
     """`GroupMember`: a consumer that keeps its partitions paused, since the log does the reading.
 
-    A thread of its own polls it, so a slow handler never makes it leave the group.
+    A thread of its own polls it, so a slow handler never makes it leave the group. The same thread makes all
+    requests, because the library blocks other threads for as long as a rebalance callback runs.
     """
 
     def __init__(self, config: KafkaConfig, topic: str, group: str) -> None:
         self._config = config
         self._topic = topic
         self._group = group
-        self._consumer: Consumer | None = None
-        self._in_use = threading.Lock()
-        """Keeps the polling thread from closing the consumer while another thread calls it."""
-        self._turn = asyncio.Lock()
-        """Keeps requests from occupying all threads of the event loop while the coordinator is down."""
+        self._requests: deque[tuple[_Request, Future[TopicPartition]]] = deque()
 
     async def run(self, rebalance: Rebalance) -> None:
         loop, stopped = asyncio.get_running_loop(), threading.Event()
 
-        async def apply(partitions: frozenset[int]) -> None:
-            await rebalance(partitions)
-
-        def report(partitions: frozenset[int]) -> None:
-            applied = asyncio.run_coroutine_threadsafe(apply(partitions), loop)
-            while not stopped.is_set() and not applied.done():
-                wait([applied], _POLL_S)
+        def report(consumer: Consumer, partitions: frozenset[int]) -> None:
+            if stopped.is_set():
+                return
+            applied = asyncio.run_coroutine_threadsafe(rebalance(partitions), loop)
+            while not stopped.is_set() and not wait([applied], _POLL_S).done:
+                self._serve(consumer)
             if not applied.cancel():
                 applied.result()
 
@@ -61,7 +61,7 @@ class KafkaMember:
                 stopped.set()
                 await asyncio.wait([polling])
 
-    def _poll(self, report: Callable[[frozenset[int]], None], stopped: threading.Event) -> None:
+    def _poll(self, report: Callable[[Consumer, frozenset[int]], None], stopped: threading.Event) -> None:
         mine: set[int] = set()
         assignor = self._config.assignor
 
@@ -70,11 +70,11 @@ class KafkaMember:
             (consumer.assign if assignor in _EAGER else consumer.incremental_assign)(ends)
             consumer.pause(ends)
             mine.update(each.partition for each in partitions)
-            report(frozenset(mine))
+            report(consumer, frozenset(mine))
 
-        def revoked(_: Consumer, partitions: list[TopicPartition]) -> None:
+        def revoked(consumer: Consumer, partitions: list[TopicPartition]) -> None:
             mine.difference_update(each.partition for each in partitions)
-            report(frozenset(mine))
+            report(consumer, frozenset(mine))
 
         protocol: Options = {"partition.assignment.strategy": assignor, "session.timeout.ms": 10_000}
         options = {
@@ -84,16 +84,22 @@ class KafkaMember:
             "enable.auto.commit": False,
         }
         with closing(Consumer(options)) as consumer:
-            self._consumer = consumer
-            try:
-                consumer.subscribe([self._topic], on_assign=assigned, on_revoke=revoked)
-                while not stopped.is_set():
-                    message = consumer.poll(_POLL_S)
-                    if message is not None and message.error() is not None:
-                        raise KafkaException(message.error())
-            finally:
-                with self._in_use:
-                    self._consumer = None
+            consumer.subscribe([self._topic], on_assign=assigned, on_revoke=revoked)
+            while not stopped.is_set():
+                message = consumer.poll(_POLL_S)
+                if message is not None and message.error() is not None:
+                    raise KafkaException(message.error())
+                self._serve(consumer)
+
+    def _serve(self, consumer: Consumer) -> None:
+        """Make the requests that are waiting."""
+        for _ in range(len(self._requests)):
+            request, answer = self._requests.popleft()
+            if answer.set_running_or_notify_cancel():
+                try:
+                    answer.set_result(request(consumer)[0])
+                except KafkaException as error:
+                    answer.set_exception(translated(error.args[0], self._config.server_name))
 
     async def committed(self, partition: int) -> int | None:
         asked, timeout_s = [TopicPartition(self._topic, partition)], self._config.operation_timeout_s
@@ -104,21 +110,14 @@ class KafkaMember:
         at = [TopicPartition(self._topic, partition, offset)]
         await self._ask(lambda consumer: consumer.commit(offsets=at, asynchronous=False))
 
-    async def _ask(self, request: Callable[[Consumer], list[TopicPartition]]) -> int:
-        async with self._turn:
-            return await asyncio.to_thread(self._call, request)
-
-    def _call(self, request: Callable[[Consumer], list[TopicPartition]]) -> int:
+    async def _ask(self, request: _Request) -> int:
         """Make a request about one partition, and return the offset in the answer."""
-        with self._in_use:
-            if self._consumer is None:
-                raise Unavailable(
-                    f"this node has left the group {self._group!r}", outcome=Outcome.NOT_APPLIED
-                )
-            try:
-                (answer,) = request(self._consumer)
-            except KafkaException as error:
-                raise translated(error.args[0], self._config.server_name) from error
+        self._requests.append((request, answered := Future[TopicPartition]()))
+        try:
+            async with asyncio.timeout(self._config.operation_timeout_s):
+                answer = await asyncio.wrap_future(answered)
+        except TimeoutError:
+            raise Unavailable(f"the coordinator of the Kafka group {self._group!r} does not answer") from None
         if answer.error is not None:
             raise translated(answer.error, self._config.server_name)
         return int(answer.offset)
