@@ -144,6 +144,7 @@ def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, External
             engine = find_engine(topic.at)
             if not engine.open_topic:
                 raise Unsupported(f"{topic!r}: topics of others on {engine.name} cannot be read")
+            topic.format.adapt(engine)
             opener: OpenTopic = load(engine, engine.open_topic)
             found = opener(topic.at, entropy=entropy)
             opened[Queue if isinstance(found, Queue) else ExternalTopic, topic] = found

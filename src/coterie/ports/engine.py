@@ -117,6 +117,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     commits together with it: an `OpenParticipant`. Empty if there is none."""
     open_topic: str = ""
     """Reference to the function that opens topics of other programs: an `OpenTopic`. Empty if it has none."""
+    cloudevents_prefix: str = "ce-"
+    """What the headers with the attributes of a CloudEvent begin with in those topics."""
     guarantees: str
     """Reference to a mapping from configurations, in words such as "with three members", to `Guarantees`.
 

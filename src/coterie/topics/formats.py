@@ -16,6 +16,7 @@ import msgspec
 
 from ..codec import UNREADABLE, Codec, type_name
 from ..errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from ..ports.engine import EngineDescriptor
 from ..ports.log import Record
 
 __all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Pending", "Raw", "when_ready"]
@@ -66,12 +67,15 @@ class Format(ABC):
             Unavailable: the event cannot be decoded right now. It waits.
         """
 
-    def bind(self, codec: Codec[Any], scheme: str, name: str) -> Self:
-        """Return the format for the topic `name` of a broker whose URLs have `scheme`.
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Return the format for a topic that its broker calls `name`.
 
         Raises `InvalidConfiguration` if the format does not suit the type of `codec`.
         """
         return self
+
+    def adapt(self, engine: EngineDescriptor) -> None:  # noqa: B027 - most formats need nothing
+        """Follow the conventions of the topic's broker. A node calls this on the result of `bind`."""
 
     async def prepare(self) -> None:  # noqa: B027 - most formats need nothing
         """Look up what `encode` will need. Raises `Unavailable` if that is not possible now."""
@@ -112,7 +116,7 @@ class Json(Format):
 class Raw(Format):
     """The bytes as they are, for topics of the type `bytes` or `bytes | None`."""
 
-    def bind(self, codec: Codec[Any], scheme: str, name: str) -> Self:
+    def bind(self, codec: Codec[Any], name: str) -> Self:
         """Check the type of the topic."""
         if codec.type not in (bytes, bytes | None):
             raise InvalidConfiguration(f"Raw() needs a topic of bytes, not of {type_name(codec.type)}")
@@ -137,7 +141,8 @@ class _Structured(msgspec.Struct):
 
 
 _read_structured = msgspec.json.Decoder(_Structured).decode
-_PREFIXES = ("ce_", "ce-", "cloudevents_", "cloudevents:")
+_HTTP_PREFIX = "ce-"
+_PREFIXES = (_HTTP_PREFIX, "ce_", "cloudevents_", "cloudevents:")
 _UNQUOTED = string.punctuation.replace('"', "").replace("%", "")
 
 
@@ -154,22 +159,23 @@ class CloudEvents(Json):
                 "CloudEvents need a source and a type", hint='write CloudEvents("/shop", "order.placed")'
             )
         self._attributes = {"specversion": "1.0", "source": source, "type": type}
-        self._headers: Headers = {}
+        self._name_headers(_HTTP_PREFIX)
 
-    def bind(self, codec: Codec[Any], scheme: str, name: str) -> Self:
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Return a copy, since topics on different brokers may share a format."""
+        return copy.copy(self)
+
+    def adapt(self, engine: EngineDescriptor) -> None:
         """Name the headers as the broker's protocol binding does."""
+        self._name_headers(engine.cloudevents_prefix)
+
+    def _name_headers(self, prefix: str) -> None:
         attributes = self._attributes
-        if scheme.startswith("kafka"):
-            prefix = "ce_"
-        elif scheme.startswith(("amqp", "rabbitmq")):
-            prefix = "cloudEvents_"
-        else:
-            prefix, attributes = "ce-", {each: quote(text, _UNQUOTED) for each, text in attributes.items()}
-            attributes["datacontenttype"] = "application/json"
-        bound = copy.copy(self)
-        bound.id_header = f"{prefix}id"
-        bound._headers = {prefix + each: text for each, text in attributes.items()}  # noqa: SLF001
-        return bound
+        if prefix == _HTTP_PREFIX:  # Bindings with HTTP's names also have its percent-encoding.
+            attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
+            attributes["datacontenttype"] = self.content_type
+        self.id_header = f"{prefix}id"
+        self._headers = {prefix + name: text for name, text in attributes.items()}
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON, and the attributes as headers."""

@@ -101,10 +101,10 @@ class Tail(Generic[E]):
         """Read from `start`, or resume at the `positions` of an earlier reader. `key` selects one key."""
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
-        for partition in range(len(self.caches), len(ends)):
-            self.caches.append(_Cache(ends[partition].offset))
-            follow = partial(self._follow, partition, self.caches[partition])
-            self._background.run(f"reading partition {partition} of {self.topic.name}", follow)
+        if self.topic.at and not self.caches:
+            self._background.run(f"looking for new partitions of {self.topic.name}", self._grow)
+        for end in ends[len(self.caches) :]:
+            self._add_partition(end.offset)
         reader = Reader(self, positions, ends, key)
         self._readers.append(reader)
         try:
@@ -114,6 +114,23 @@ class Tail(Generic[E]):
             if not self._readers:
                 self.caches = []
                 await self.close()
+
+    def _add_partition(self, offset: int) -> None:
+        partition = len(self.caches)
+        self.caches.append(_Cache(offset))
+        follow = partial(self._follow, partition, self.caches[partition])
+        self._background.run(f"reading partition {partition} of {self.topic.name}", follow)
+
+    async def _grow(self) -> None:
+        """Follow the partitions that the owner of an external topic adds."""
+        while True:
+            await asyncio.sleep(_RETRY_S)
+            while len(self.caches) < self.topic.partitions:
+                self._add_partition(0)
+            for reader in self._readers:
+                if added := len(self.caches) - len(reader.positions):
+                    reader.positions += [Position(0)] * added
+                    reader.changed.set()
 
     async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
         """Yield the events from `start` on, and log the gaps."""

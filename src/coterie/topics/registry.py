@@ -5,8 +5,8 @@ Source: the REST API and the wire format of Confluent's Schema Registry, which o
 
 from __future__ import annotations
 
+import asyncio
 import json
-import time
 from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -81,7 +81,9 @@ class Registry:
         if (error := lookup.exception()) is None:
             result: T = lookup.result()
             return result
-        if time.monotonic() - began < (_OUTAGE_S if isinstance(error, Unavailable) else _REFUSAL_S):
+        if asyncio.get_running_loop().time() - began < (
+            _OUTAGE_S if isinstance(error, Unavailable) else _REFUSAL_S
+        ):
             raise error.with_traceback(None)
         raise Pending(str(error), self._start(path, load)[0])
 
@@ -91,7 +93,7 @@ class Registry:
             if not (lookup := self._lookups[oldest][0]).done():
                 raise Pending(f"{_MAX_LOOKUPS} lookups wait for {self._name}", lookup)
             del self._lookups[oldest]
-        started = self._lookups[path] = self._threads.submit(load, path), time.monotonic()
+        started = self._lookups[path] = self._threads.submit(load, path), asyncio.get_running_loop().time()
         return started
 
     def request(self, path: str, body: object = None) -> dict[str, Any]:

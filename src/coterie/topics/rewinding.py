@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Conflict
+from ..errors import Conflict, Unsupported
 from ..ports.store import Check, Commit, Put, version_of
 from ..runtime import Runtime
 from .events import encode, number_of
@@ -38,6 +38,11 @@ class Rewind(msgspec.Struct, frozen=True):
 
 async def plan_rewind(subscription: Subscription[Any], partition: int, start: Start) -> Rewind:
     """Return where `start` is in a partition. Changes nothing."""
+    if subscription.native:
+        raise Unsupported(
+            f"{subscription!r} shares its offsets with other programs, so it cannot be rewound",
+            hint="declare a new group with start=",
+        )
     publisher = subscription.topic.binding()
     bounds = await publisher.log.bounds(publisher.name, partition)
     offset = max(bounds.first, await start_of(publisher.log, publisher.name, partition, start))

@@ -37,7 +37,7 @@ class _SchemaFormat(Format):
         self._registry = Registry(registry)
         self.subject: str = subject
 
-    def bind(self, codec: Codec[Any], scheme: str, name: str) -> Self:
+    def bind(self, codec: Codec[Any], name: str) -> Self:
         """Name the subject after the topic, unless it was given."""
         bound = copy.copy(self)
         bound.subject = self.subject or f"{name}-value"
@@ -67,6 +67,8 @@ class Avro(_SchemaFormat):
         subject: by default the name of the topic on its broker, followed by `-value`.
         schema: an Avro schema, as JSON text or parsed.
     """
+
+    content_type = "application/avro"
 
     def __init__(self, registry: str, *, subject: str = "", schema: str | Mapping[str, Any] = "") -> None:
         super().__init__(registry, subject)
@@ -131,6 +133,8 @@ class Protobuf(_SchemaFormat):
         register: whether to register the file of `message`, and those that it imports. Otherwise published
             events name the latest version that the subject has when the process first asks.
     """
+
+    content_type = "application/protobuf"
 
     def __init__(
         self, registry: str, message: type[Any], *, subject: str = "", register: bool = False

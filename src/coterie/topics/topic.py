@@ -66,12 +66,17 @@ class Topic(Generic[E]):
         self.at: str = at
         """The URL of the topic, if it belongs to other programs."""
         url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
-        self.format: Format = unbound.bind(self.codec, url.scheme, url.path.strip("/") or name)
+        self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
         self.has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
         self.key: Callable[[E], str] | None = key
         self._subscribe = subscribe
         self.holds_dead_letters: bool = False
+
+    def make_internal(self) -> None:
+        """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
+        self.at = ""
+        self.format = self.dead_letters.format = MessagePack()
 
     def __repr__(self) -> str:
         return f"<topic {self.name}>"

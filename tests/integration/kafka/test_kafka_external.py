@@ -192,13 +192,14 @@ async def test_added_partitions_are_consumed(cluster: lab.Cluster, monkeypatch: 
     owner, app = await Owner(cluster).create(1), App("site")
     numbers = app.topic("numbers", int, at=owner.url)
     events = collect(numbers)
-    async with Cluster(app, nodes=2, lease_s=60):
+    async with Cluster(app, nodes=2, lease_s=60), numbers.binding().tail.reader("latest") as reader:
         await asyncio.wrap_future(owner.admin.create_partitions([NewPartitions(owner.name, 3)])[owner.name])
         await until(lambda: numbers.partitions == 3)
         for number in range(12):
             await numbers.publish(number, key=str(number), id=str(number))
         await until(lambda: len(events) == 12)
         assert {each.partition for each in events} == {0, 1, 2}
+        assert {(await reader.next()).value for _ in events} == set(range(12))
 
 
 async def share_a_group(cluster: lab.Cluster, assignor: str) -> Counter[int]:

@@ -31,6 +31,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie import App
+from coterie.engines import find_engine
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.ports.external import as_bytes, as_text
 from coterie.ports.log import Record
@@ -271,6 +272,7 @@ async def test_protobuf_registers_a_file_with_its_imports(
 )
 def test_cloudevents_have_the_headers_of_their_broker(scheme: str, name: str, source: str) -> None:
     topic = topic_of(Numbered, CloudEvents("/café", "placed"), scheme)
+    topic.format.adapt(find_engine(topic.at))
     record = topic.outgoing(Numbered(1))
     assert (name, source) in record.headers
     assert topic.decode(record) == topic.dead_letters.decode(record) == Numbered(1)

@@ -11,6 +11,7 @@ ENGINE = EngineDescriptor(
     aliases=("kafkas",),
     open="coterie.engines.kafka.engine:open_engine",
     open_topic="coterie.engines.kafka.external:open_topic",
+    cloudevents_prefix="ce_",
     guarantees="coterie.engines.kafka.guarantees:CONFIGURATIONS",
     requirement="coterie[kafka]",
     servers={"kafka": "coterie.testing.lab.kafka:Kafka"},
