@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any
 
 import nats
 import pytest
+from nats.js.api import ConsumerConfig
 
 from coterie import App, Transaction
+from coterie.engines.nats.external import open_topic
+from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration, NotFound
+from coterie.ports.log import Record
+from coterie.ports.queue import Message
 from coterie.testing import Cluster, lab
 from coterie.topics import CloudEvents, Raw
 
@@ -88,7 +94,60 @@ async def _letters(topic: Any) -> AsyncIterator[bytes]:
         await asyncio.sleep(0.05)
 
 
-async def test_what_is_not_there_is_said(server: str) -> None:
+async def test_a_durable_consumer_is_shared(server: str) -> None:
+    client = await nats.connect(server)
+    jetstream = client.jetstream()
+    await jetstream.add_stream(name="jobs", subjects=["jobs"], retention="workqueue")
+    app = App("worker")
+    jobs, counts = app.topic("jobs", int, at=f"{server}/jobs?consumer=workers"), app.map("counts", int)
+
+    @jobs.subscribe(group="workers")
+    async def work(job: int, txn: Transaction) -> None:
+        txn.put(counts, str(job), await txn.get(counts, str(job), 0) + 1)
+
+    with pytest.raises(InvalidConfiguration, match="has no consumer 'workers'"):
+        async with Cluster(app, nodes=1):
+            pass
+    other = await jetstream.pull_subscribe(
+        "jobs", "workers", config=ConsumerConfig(max_batch=7, ack_wait=600)
+    )
+    for job in range(20):
+        await jetstream.publish("jobs", b"%d" % job)
+    done, abandoned = await other.fetch(2, timeout=60)
+    await done.ack_sync(60)
+    async with Cluster(app, nodes=1, lease_s=60):
+        await abandoned.nak()
+        await jobs.publish(20)
+        while None in (found := [await counts.get(str(job)) for job in range(21)])[1:]:
+            await asyncio.sleep(0.05)
+        assert found == [None] + [1] * 20
+        while (await jetstream.stream_info("jobs")).state.messages:  # Until all are acknowledged.
+            await asyncio.sleep(0.05)
+    await client.close()
+
+
+async def test_a_redelivered_message_keeps_its_id(server: str) -> None:
+    client = await nats.connect(server)
+    await client.jetstream().add_stream(name="jobs", subjects=["jobs"], retention="workqueue")
+    await client.jetstream().add_consumer("jobs", durable_name="workers")
+    await client.close()
+    async with AsyncExitStack() as stack:
+        queue, subject = (
+            open_topic(f"{server}/jobs{each}", entropy=SystemEntropy()) for each in ("?consumer=workers", "")
+        )
+        stack.push_async_callback(queue.close)
+        stack.push_async_callback(subject.close)
+        receiving = asyncio.create_task(queue.receive(10))
+        assert not (await asyncio.wait([receiving], timeout=0.7))[0]  # An empty pull is no error.
+        await queue.send([Message(Record(b"job", "key"), "sent twice")] * 2)
+        (first,) = await receiving
+        await queue.release()
+        assert await queue.receive(10) == [first] == [Message(Record(b"job", "key"), first.id)]
+        with pytest.raises(InvalidConfiguration, match="deletes acknowledged messages"):
+            await subject.read(0, 0, limit=1)
+
+
+async def test_what_is_missing_is_reported(server: str) -> None:
     app = App("lost")
     app.topic("clicks", Click, at=f"{server}/nobody.keeps")
     with pytest.raises(NotFound, match="keeps the subject 'nobody"):

@@ -53,12 +53,22 @@ _RESTART_S = 0.5
 def load_app(engine: StandIn, app: App | str) -> App:
     """Return the copy of the app that belongs to the calling host."""
     if not isinstance(app, str):
-        return app
+        return _without_brokers(app)
     process = engine.world.loop.scope.environment
     if not isinstance(process, Process):
         raise InvalidArgument("an app is loaded by code that runs on a host")
     found: App = engine.world.modules.find(process.host, app if ":" in app else f"{app}:app")
-    return found
+    return _without_brokers(found)
+
+
+def _without_brokers(app: App) -> App:
+    """Make external topics ordinary ones. A universe must not reach the real brokers of other programs."""
+    for topic in app.topics.values():
+        if topic.at:
+            topic.make_internal()
+    for subscription in app.subscriptions.values():
+        subscription.native = False
+    return app
 
 
 @asynccontextmanager
