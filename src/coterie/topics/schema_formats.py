@@ -142,7 +142,7 @@ class Protobuf(_SchemaFormat):
         super().__init__(registry, subject)
         self._json = _library("google.protobuf.json_format", "protobuf")
         self._file = _library("google.protobuf.descriptor_pb2", "protobuf").FileDescriptorProto
-        if not (isinstance(message, type) and hasattr(message, "DESCRIPTOR")):
+        if not hasattr(message, "DESCRIPTOR"):
             raise InvalidConfiguration(f"Protobuf needs a class that protoc has generated, not {message!r}")
         self._message = message
         self._name: str = message.DESCRIPTOR.full_name

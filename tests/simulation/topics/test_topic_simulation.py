@@ -16,3 +16,8 @@ def test_effects_happen_once_and_in_order() -> None:
     requests = [Request(seed=seed) for seed in range(20)]
     for result in explore_pinned(Target(f"{FILE}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
+
+
+def test_external_topics_stay_inside_the_universe() -> None:
+    (result,) = explore_pinned(Target(f"{FILE}:with_an_external_topic"), [Request(seed=1)], jobs=1)
+    assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"

@@ -19,6 +19,7 @@ from coterie import App, CoterieError, Retry, Transaction
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
+from coterie.topics import Avro
 
 NODES = ("a", "b", "c")
 SENDERS = 4
@@ -114,3 +115,25 @@ async def under_faults(world: World) -> dict[str, Any]:
     await world.wait("judge")
     world.check_processes()
     return {"events": SENDERS * PARCELS}
+
+
+async def with_an_external_topic(world: World) -> None:
+    """An app that names a broker and a registry runs without them."""
+    app, engine, handled = App("site"), StandIn(world), list[int]()
+    clicks = app.topic(
+        "clicks", int, at="kafka://broker.invalid/clicks", format=Avro("http://registry.invalid")
+    )
+
+    @clicks.subscribe(group="counters", native=True)
+    async def count(click: int) -> None:
+        handled.append(click)
+
+    async def publish() -> None:
+        async with connected(engine, app):
+            await clicks.publish(7)
+
+    await engine.start()
+    await world.start("a", run_node, engine, app)
+    await world.start("publisher", publish)
+    await asyncio.sleep(30.0)
+    assert handled == [7]
