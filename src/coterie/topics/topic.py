@@ -154,6 +154,8 @@ class Topic(Generic[E]):
                 value, own = b"", dict([TOMBSTONE])
             else:
                 value, own = self.format.encode(self.codec, checked)
+        except InvalidConfiguration:  # It is a `ValueError` too, but the event is not to blame.
+            raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
         if len(value) > _MOST_BYTES:

@@ -9,11 +9,14 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import admin as acl
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from coterie.engines.kafka import prefetch
 from coterie.engines.kafka.clients import Appender
+from coterie.engines.kafka.config import KafkaConfig
 from coterie.engines.kafka.engine import KafkaEngine, open_engine
+from coterie.engines.kafka.external import open_topic
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 from coterie.ports import Durability
@@ -169,8 +172,28 @@ async def test_prefetched_records_end_with_their_trim_or_topic(
     await asyncio.gather(reader.close(), other.close())
 
 
-async def test_tls_and_a_login() -> None:
-    async with lab.start("kafka", user="ann", password="se cret/1", tls=True) as cluster:
+SECURED = {
+    "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "super.users": "User:ANONYMOUS;User:ann",
+    "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-512",
+    "listener.name.client.scram-sha-512.sasl.jaas.config": (
+        "org.apache.kafka.common.security.scram.ScramLoginModule required;"
+    ),
+}
+
+
+async def add_reader(url: str, topic: str) -> None:
+    """Add the user `bob`, who may read one topic and nothing else."""
+    client = AdminClient(KafkaConfig.from_url(url).options)
+    rule = acl.AclBinding("TOPIC", topic, "LITERAL", "User:bob", "*", "READ", "ALLOW")
+    await asyncio.wrap_future(client.create_acls([rule])[rule])
+    scram = acl.ScramCredentialInfo(acl.ScramMechanism.SCRAM_SHA_512, 4096)
+    login = acl.UserScramCredentialUpsertion("bob", scram, b"word")
+    await asyncio.wrap_future(client.alter_user_scram_credentials([login])["bob"])
+
+
+async def test_tls_logins_and_rights() -> None:
+    async with lab.start("kafka", settings=SECURED, user="ann", password="se cret/1", tls=True) as cluster:
         made = cluster.certificates
         assert made is not None
         files = f"?ca_file={made.ca}&cert_file={made.certificate}&key_file={made.key}"
@@ -179,6 +202,16 @@ async def test_tls_and_a_login() -> None:
         await append(engine.log, b"private")
         assert values(await everything(engine.log)) == [b"private"]
         await engine.close()
+        await add_reader(cluster.url + files, "coterie.topic")
+        url = f"kafkas://bob:word@{cluster.addresses[0]}/coterie.topic{files}&mechanism=SCRAM-SHA-512"
+        topic = open_topic(url, entropy=SystemEntropy())
+        assert await topic.partitions() == 1
+        assert values((await topic.read(0, 0, limit=9)).records) == [b"private"]
+        with pytest.raises(PermissionDenied, match="Topic authorization failed"):
+            await topic.append(0, [Record(b"refused")])
+        with pytest.raises(PermissionDenied, match="Group authorization failed"):
+            await topic.member("pricing").run(lambda _: asyncio.sleep(0))
+        await topic.close()
         with pytest.raises(PermissionDenied, match="Authentication failed"):
             await opened(cluster.url.replace("cret", "") + files)
         with pytest.raises(Unavailable, match="certificate verify failed"):

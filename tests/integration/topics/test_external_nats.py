@@ -108,9 +108,7 @@ async def test_a_durable_consumer_is_shared(server: str) -> None:
     with pytest.raises(InvalidConfiguration, match="has no consumer 'workers'"):
         async with Cluster(app, nodes=1):
             pass
-    other = await jetstream.pull_subscribe(
-        "jobs", "workers", config=ConsumerConfig(max_batch=7, ack_wait=600)
-    )
+    other = await jetstream.pull_subscribe("jobs", "workers", config=ConsumerConfig(ack_wait=600))
     for job in range(20):
         await jetstream.publish("jobs", b"%d" % job)
     done, abandoned = await other.fetch(2, timeout=60)

@@ -11,6 +11,7 @@ ENGINE = EngineDescriptor(
     aliases=("rabbitmqs", "amqp", "amqps"),
     open="coterie.engines.rabbitmq.engine:open_engine",
     open_topic="coterie.engines.rabbitmq.queue:open_topic",
+    cloudevents_prefix="cloudEvents_",
     guarantees="coterie.engines.rabbitmq.guarantees:CONFIGURATIONS",
     requirement="coterie[rabbitmq]",
     servers={"rabbitmq": "coterie.testing.lab.rabbitmq:RabbitMQ"},
