@@ -15,13 +15,16 @@ from ..errors import InvalidArgument, most_similar
 from ..node import NodeConfig
 from ..runtime import Runtime
 from ..topics import Topic
-from .options import connected, run_async
+from .options import F, connected, run_async
 
 __all__ = ["confirm", "counted", "find", "plain_value", "topic_name", "with_runtime"]
 
 T = TypeVar("T")
 
-topic_name = click.argument("name", metavar="TOPIC")
+
+def topic_name(function: F) -> F:
+    """Add the argument TOPIC."""
+    return click.argument("name", metavar="TOPIC")(function)
 
 
 def find(kind: str, name: str, known: Mapping[str, T]) -> T:

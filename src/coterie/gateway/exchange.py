@@ -109,7 +109,7 @@ class WebSocketExchange(Exchange):
     websocket = True
 
     async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
-        self.status = status
+        self.status: int = status
         if "websocket.http.response" in self.scope.get("extensions", ()):
             await self._send({"type": "websocket.http.response.start", "status": status, "headers": headers})
             await self._send({"type": "websocket.http.response.body", "body": body})
@@ -118,7 +118,8 @@ class WebSocketExchange(Exchange):
 
     async def start_stream(self, stream: StreamFormat) -> None:
         await self._send({"type": "websocket.accept"})
-        self.status, self.stream = HTTPStatus.SWITCHING_PROTOCOLS.value, stream
+        self.status = HTTPStatus.SWITCHING_PROTOCOLS.value
+        self.stream: StreamFormat | None = stream
 
     async def send_part(self, part: bytes, *, more: bool = True) -> None:
         await self._send({"type": "websocket.send", "text": part.decode()})

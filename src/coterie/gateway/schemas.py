@@ -26,6 +26,7 @@ class Schemas:
             models[f"{cls.__module__}.{cls.__qualname__}"] = cls
             return {"$ref": f"#/pydantic/{cls.__module__}.{cls.__qualname__}"}
 
+        self.components: dict[str, Schema]
         found, self.components = msgspec.json.schema_components(
             each.values(), schema_hook=hook, ref_template=REF
         )
