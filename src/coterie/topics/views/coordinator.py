@@ -115,7 +115,7 @@ class Coordinator:
                 if behind <= _NEARLY:
                     await change(control, replace(control, successor=version))
             elif behind <= 0:
-                await self._warn_of_retention()
+                _log.info("%r takes over from version %d", self._view, control.live)
                 oldest = min(version, control.live)  # The previous version stays, for a rollback.
                 await change(control, Control(version, copying=True, oldest=oldest))
 
@@ -130,17 +130,6 @@ class Coordinator:
         txn.put(self._tables.control, CONTROL, replace(after, epoch=before.epoch + 1))
         if after.live != before.live:  # Windows that the previous version has closed stay closed.
             await self._advance(txn, read_timer(await txn.get(self._tables.fired, CONTROL, ""))[0])
-
-    async def _warn_of_retention(self) -> None:
-        for subscription, partition in self._partitions.values():
-            publisher = subscription.topic.binding()
-            if (await publisher.log.bounds(publisher.name, partition)).first:
-                _log.warning(
-                    "%r takes over. A rebuild lacks the events that %r has deleted",
-                    self._view,
-                    subscription.topic,
-                )
-                return
 
     async def _replace_results(self) -> None:
         """Make the map show the results of this version, and no others."""

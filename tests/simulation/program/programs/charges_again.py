@@ -15,7 +15,7 @@ async def charge(self: shop.Payments, key: str, amount: int) -> None:
     if amount <= 0:
         raise Declined("nothing to charge")
     await charges.put(key, amount)
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.5)
 
 
 shop.Payments.charge = charge  # type: ignore[method-assign]
