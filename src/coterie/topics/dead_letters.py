@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Conflict
+from ..errors import Conflict, TooLarge
 from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Runtime, read_all
-from .events import ID, NUMBER, ONLY, number_of
+from .events import ID, NUMBER, OMITTED, ONLY, header, number_of
 from .keys import Keys
 from .publishing import Publisher
 from .reading import Position
@@ -67,6 +67,8 @@ class DeadLetters:
         """Publish the event again under its old id, for its group only. False if it is already resolved."""
         publisher: Publisher = self._runtime.bindings[self._topic]
         record = letter.stored.record
+        if header(record, OMITTED):
+            raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
         ids = [text for name, text in record.headers if name == ID][:-1]  # The last is the letter's own.
         id_ = ids[0] if ids else f"{self._topic.name}/{letter.id.replace(':', '/')}"
         headers = (*(each for each in record.headers if each[0] not in _ADDED), (ONLY, letter.group))

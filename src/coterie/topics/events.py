@@ -29,6 +29,8 @@ NUMBER = "number"
 """The header with the place of an event among those that came through the outbox. It may be written twice."""
 ONLY = "only"
 """The header that names the one group that is to get an event again."""
+OMITTED = "coterie-omitted"
+"""The header of a dead letter that only says where its event is, because that is too large to copy."""
 RESERVED = frozenset({NUMBER, ONLY})
 """The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
 _HIDDEN = RESERVED | {TOMBSTONE[0]}

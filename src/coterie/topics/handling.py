@@ -20,7 +20,7 @@ from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Operation, Runtime
 from ..telemetry import Counter
-from .events import NUMBER, ONLY, event_of
+from .events import NUMBER, OMITTED, ONLY, encode, event_of
 from .subscription import Subscription
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ _log = logging.getLogger("coterie.topics")
 
 OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
 """Errors that say nothing about the event. They do not count as attempts."""
+_MAX_LETTER_BYTES = 960_000
 _MAX_ERROR = 2000
 """How many characters of an error, and of its traceback, a dead letter keeps."""
 
@@ -143,7 +144,10 @@ class Handler:
         kept = [each for each in record.headers if each[0] not in {NUMBER, ONLY, *facts}]
         assert subscription.dead_letter is not None  # noqa: S101 - or `failed` would not give up
         publisher = subscription.dead_letter.binding()
-        put, target = publisher.stage(Record(record.value, record.key, (*kept, *facts.items())))
+        letter = Record(record.value, record.key, (*kept, *facts.items()))
+        if (size := len(encode(letter))) > _MAX_LETTER_BYTES:  # Only other programs write such events.
+            letter = Record(b"", "", (*facts.items(), (OMITTED, f"{size} bytes")))
+        put, target = publisher.stage(letter)
         delivery = Delivery(subscription, partition, (event,), attempt)
         with self._runtime.operations.begin("dead_letter", subscription.name, delivery):
             await commit(put)

@@ -27,6 +27,8 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 
+LARGE = {"message.max.bytes": 5_000_000, "compression.type": "lz4"}
+
 
 @dataclass(frozen=True)
 class Click:
@@ -49,7 +51,9 @@ class Owner:
         return self
 
     async def write(self, *messages: dict[str, Any]) -> None:
-        producer = Producer({**self.options, "partitioner": "murmur2_random", "enable.idempotence": True})
+        producer = Producer(
+            {**self.options, "partitioner": "murmur2_random", "enable.idempotence": True, **LARGE}
+        )
         for message in messages:
             producer.produce(self.name, **message)
         await asyncio.to_thread(producer.flush)
@@ -135,16 +139,21 @@ async def test_bad_events_become_dead_letters_and_aborted_ones_are_skipped(clust
             end()
 
     await owner.write({"key": b"\0", "value": b"no json"}, {"key": b"\0", "value": None})
+    await owner.write({"key": b"\0", "value": b"x" * 2_000_000})
     async with Cluster(app, nodes=1, lease_s=60):
         await asyncio.to_thread(transactions)
         while not events or await app.subscriptions["collectors/clicks"].lag():  # A marker is no lag.
             await asyncio.sleep(0.1)
         assert [each.value for each in events] == [Click("kept")]
         dead = clicks.dead_letters.binding()
-        while len(letters := [each.record for each in (await dead.log.read(dead.name, 0, 0)).records]) < 2:
+        while len(letters := [each.record for each in (await dead.log.read(dead.name, 0, 0)).records]) < 3:
             await asyncio.sleep(0.1)
         assert letters[0].value == b"no json"
         assert "tombstone" in dict(letters[1].headers)["error"]
+        assert (letters[2].value, dict(letters[2].headers)["offset"]) == (
+            b"",
+            "2",
+        )  # It is too large to copy.
 
 
 async def test_outboxes_of_two_installations_do_not_hide_each_other(cluster: lab.Cluster) -> None:

@@ -207,7 +207,7 @@ async def test_tls_logins_and_rights() -> None:
         topic = open_topic(url, entropy=SystemEntropy())
         assert await topic.partitions() == 1
         assert values((await topic.read(0, 0, limit=9)).records) == [b"private"]
-        with pytest.raises(PermissionDenied, match="Topic authorization failed"):
+        with pytest.raises(PermissionDenied, match="authorization failed"):
             await topic.append(0, [Record(b"refused")])
         with pytest.raises(PermissionDenied, match="Group authorization failed"):
             await topic.member("pricing").run(lambda _: asyncio.sleep(0))

@@ -77,15 +77,21 @@ class Appender:
                     produce(topic, value, key or None, partition, callback)
         except KafkaException as error:  # Nothing was sent yet.
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
-        while self._producer.flush(_LOOK_S):
-            if self.stopped or time.monotonic() > until:
-                raise Unavailable(f"Kafka at {self._server} has not acknowledged an append in time")
+        self._flush(until)
         (failure, first), (last_failure, last) = reports[0], reports[-1]
         if failure is not None:
             raise translated(failure, self._server)
         if last_failure is not None or last - first != len(records) - 1:
             raise Unavailable(f"Kafka at {self._server} has not stored an append as one batch")
         return first
+
+    def _flush(self, until: float) -> None:
+        try:
+            while self._producer.flush(_LOOK_S):
+                if self.stopped or time.monotonic() > until:
+                    raise Unavailable(f"Kafka at {self._server} has not acknowledged an append in time")
+        except KafkaException as error:  # A fatal error. The pool replaces this producer.
+            raise translated(error.args[0], self._server) from error
 
     def _look_up(self, place: Place, timeout_s: float) -> None:
         """Fetch the metadata of a partition before the first append to it.

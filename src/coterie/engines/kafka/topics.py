@@ -112,9 +112,18 @@ class Topics:
             return found.partitions
         return (await self.describe(name)).partitions
 
+    async def _settings_of(self, name: str) -> Any:
+        async with self._in_time():
+            while True:
+                resource = ConfigResource(ResourceType.TOPIC, name)
+                with suppress(NotFound):  # This broker has not heard of a new topic yet.
+                    return await self._ask(
+                        self._admin.describe_configs([resource], request_timeout=_ANSWER_S)
+                    )
+                await asyncio.sleep(_PAUSE_S)
+
     async def _check_settings(self, name: str, replicas: int) -> None:
-        resource = ConfigResource(ResourceType.TOPIC, name)
-        found = await self._ask(self._admin.describe_configs([resource], request_timeout=_ANSWER_S))
+        found = await self._settings_of(name)
         wrong = [f"{replicas} replicas, not {self.replicas}"] if replicas < self.replicas else []
         for setting, wanted in self._settings.items():
             value = found[setting].value
