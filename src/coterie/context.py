@@ -15,7 +15,23 @@ import msgspec
 
 from .errors import CoterieError, NotRunning, Outcome
 
-__all__ = ["CURRENT", "Call", "Metadata", "current", "enter", "leave", "note_failure"]
+__all__ = ["CURRENT", "Call", "Metadata", "Principal", "current", "enter", "leave", "note_failure"]
+
+
+class Principal(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, gc=False):
+    """Who a call is made for. The gateway finds that out from credentials, never from an argument."""
+
+    kind: str
+    """`user`, `service` (an API key or a certificate), `app` (another app), `anonymous`, or `node`."""
+    name: str
+    tenant: str = ""
+    groups: tuple[str, ...] = ()
+    """As the identity provider names them. `app.grant` gives them roles."""
+    roles: tuple[str, ...] = ()
+    """The roles that its credential carries, in addition to those that the app grants."""
+
+    def __str__(self) -> str:
+        return f"{self.kind}:{self.name}" if self.name else self.kind
 
 
 class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -31,6 +47,9 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     retry: int = 0
     """How many attempts were made before this one."""
+
+    principal: Principal | None = None
+    """Who the call is made for; None for the app itself."""
 
 
 class Call(msgspec.Struct, eq=False):
@@ -50,6 +69,11 @@ class Call(msgspec.Struct, eq=False):
     lets through does not say that the whole call had no effect."""
     execution: Any = None
     """The `coterie.runtime.Execution` that the running code belongs to, if its effects are to happen once."""
+
+    @property
+    def principal(self) -> Principal | None:
+        """Who the call is made for; None for the app itself."""
+        return None if self.metadata is None else self.metadata.principal
 
     def __repr__(self) -> str:
         return f"Call(node={self.node!r}, deadline={self.deadline!r}, metadata={self.metadata!r})"

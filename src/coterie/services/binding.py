@@ -275,7 +275,7 @@ def _outgoing(here: Call) -> Metadata | None:
     metadata = here.metadata
     if metadata is None or (metadata.idempotency_key is None and not metadata.retry):
         return metadata
-    return Metadata(metadata.traceparent, None, metadata.causal)
+    return Metadata(metadata.traceparent, None, metadata.causal, 0, metadata.principal)
 
 
 def _key_for(method: MethodSpec, here: Call) -> str | None:
@@ -289,4 +289,4 @@ def _key_for(method: MethodSpec, here: Call) -> str | None:
 def _keyed(metadata: Metadata | None, key: str) -> Metadata:
     if metadata is None:
         return Metadata(idempotency_key=key)
-    return Metadata(metadata.traceparent, key, metadata.causal)
+    return Metadata(metadata.traceparent, key, metadata.causal, 0, metadata.principal)

@@ -428,4 +428,6 @@ def _marked(metadata: Metadata | None, retry: int) -> Metadata:
     """Return `metadata` with the number of earlier attempts."""
     if metadata is None:
         return Metadata(retry=retry)
-    return Metadata(metadata.traceparent, metadata.idempotency_key, metadata.causal, retry)
+    return Metadata(
+        metadata.traceparent, metadata.idempotency_key, metadata.causal, retry, metadata.principal
+    )
