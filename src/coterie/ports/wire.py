@@ -88,6 +88,8 @@ class Request(Protocol):
     metadata: Metadata | None
     peer: str
     """The caller's address, for logs."""
+    identity: str
+    """The name in the caller's verified certificate, usually a SPIFFE ID. Empty without TLS."""
 
 
 class Handlers(msgspec.Struct, frozen=True, kw_only=True):

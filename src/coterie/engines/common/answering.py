@@ -64,6 +64,8 @@ class Answering(Connection):
 
     peer: str
     """The caller's address, for logs."""
+    identity: str = ""
+    """The name in the caller's verified certificate, or empty."""
     arrived: float
     """When the message that is being taken began to arrive, in the loop's time."""
     settled: bool = True
@@ -104,7 +106,7 @@ class Answering(Connection):
         ):
             self._refuse(message)
             return
-        message.deadline, message.peer = deadline, self.peer
+        message.deadline, message.peer, message.identity = deadline, self.peer, self.identity
         stream: ServedCall | None = None
         answer: Any
         try:

@@ -71,10 +71,11 @@ class Request(msgspec.Struct, array_like=True, gc=False, tag=4):
 
 
 class ReceivedRequest(Request, tag=4):
-    """A `Request` as its handler gets it. The receiver sets `deadline` and `peer`, which are never sent."""
+    """A `Request` as its handler gets it. The receiver sets these fields, whatever the caller sent."""
 
     deadline: float | None = None
     peer: str = ""
+    identity: str = ""
 
 
 def as_received(messages: Any) -> Any:
