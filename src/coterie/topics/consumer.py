@@ -11,6 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from operator import attrgetter
 from typing import NoReturn
@@ -124,6 +125,8 @@ class _Session:
         self._workers: dict[_Worker, asyncio.Task[None]] = {}
         self._slots: Counter[str] = Counter()
         """How much of `concurrency` is in use on each node: by workers, and by events that met an outage."""
+        self._context = copy_context()
+        """For new workers: they must not inherit the context variables of the worker that starts them."""
         self._dispatching = False
         self._turn_ends = 0.0
         self._ticker: asyncio.TimerHandle | None = None
@@ -216,7 +219,9 @@ class _Session:
             free = self._subscription.concurrency - slots[address]
             for _ in range(min(free, max(1, slots[address] ** 2), len(self.progress.ready))):
                 worker = _Worker(address)
-                self._workers[worker] = self._loop.create_task(self._work(worker), name="coterie-handler")
+                self._workers[worker] = self._loop.create_task(
+                    self._work(worker), name="coterie-handler", context=self._context.copy()
+                )
                 slots[address] += 1
                 self._dispatching = True
         if self._dispatching:

@@ -314,6 +314,22 @@ async def test_publishers_share_appends_and_handlers_share_commits(
 
 
 @virtual
+async def test_slow_handlers_use_their_concurrency_between_shared_commits() -> None:
+    app, numbers, seen = declare()
+
+    @numbers.subscribe(group="g", concurrency=50)
+    async def handle(number: int, txn: Transaction) -> None:
+        await asyncio.sleep(0.01 + number % 21 / 1000)  # 20 ms on average; a commit takes 2 ms.
+        seen.append(number)
+
+    async with FaultyCluster(app):
+        await asyncio.sleep(1)
+        await numbers.publish_many(range(1500))
+        await asyncio.sleep(0.5)
+        assert 1050 < len(seen) <= 1250
+
+
+@virtual
 async def test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt() -> None:
     app, numbers, _ = declare(lambda _: "one")
     rows = app.map("rows", int)
