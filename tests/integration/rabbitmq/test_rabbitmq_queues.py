@@ -152,6 +152,23 @@ async def test_a_missing_queue_and_a_full_one_are_reported(owner: Owner) -> None
             await jobs.publish(Job(2))
 
 
+async def test_an_outbox_drains_into_a_queue_that_is_shorter_than_its_batch(owner: Owner) -> None:
+    owner.queue = "short"
+    limits = {"x-max-length": 2, "x-overflow": "reject-publish"}
+    await owner.channel.queue_declare("short", durable=True, arguments=limits)
+    app = App("sender")
+    jobs = app.topic("jobs", Job, at=f"{owner.server}/short")
+
+    @app.transactional
+    async def order(txn: Transaction) -> None:
+        for number in range(8):
+            txn.publish(jobs, Job(number))
+
+    async with Cluster(app, nodes=1):
+        await order()
+        assert {json.loads((await owner.take()).body)["number"] for _ in range(8)} == set(range(8))
+
+
 async def test_bad_messages_do_not_hold_up_the_others(owner: Owner) -> None:
     app, seen = App("worker"), asyncio.Queue[Event[Job]]()
     jobs = app.topic("jobs", Job, at=owner.url)

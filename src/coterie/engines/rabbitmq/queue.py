@@ -35,6 +35,7 @@ __all__ = ["AmqpQueue", "open_topic"]
 _HEARTBEAT_S = 10
 _PROBE_S = 5.0
 _CLOSE_S = 2.0
+_MAX_CONFIRMED = 10_000
 _CONSUMER = "coterie"
 
 
@@ -136,6 +137,8 @@ class AmqpQueue:
         self._routing_key = config.options.get("routing_key", config.queue)
         self._key_header = config.options.get("key_header", "key")
         self._sender, self._receiver = _Link(config), _Link(config)
+        self._confirmed: dict[str, None] = {}
+        """The ids that got through in failed calls. A retry skips them, or it would refill a full queue."""
         self._consuming = False
         self._arrived: list[tuple[int, Message]] = []
         self._returned: list[tuple[int, Message]] = []
@@ -152,10 +155,12 @@ class AmqpQueue:
     async def send(self, messages: Sequence[Message]) -> None:
         channel = await self._sender.open()
         async with self._sender.guarded():
-            sending = [self._publish(channel, message) for message in messages]
+            sending = [self._publish(channel, each) for each in messages if each.id not in self._confirmed]
             for result in await asyncio.gather(*sending, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
+        for message in messages:
+            self._confirmed.pop(message.id, None)
 
     async def _publish(self, channel: AbstractChannel, message: Message) -> None:
         by_key = self._exchange and not self._key_header and message.record.key
@@ -166,6 +171,10 @@ class AmqpQueue:
             properties=outgoing(message, self._key_header),
             mandatory=True,
         )
+        if message.id:
+            self._confirmed[message.id] = None
+            if len(self._confirmed) > _MAX_CONFIRMED:
+                del self._confirmed[next(iter(self._confirmed))]
 
     async def receive(self, prefetch: int) -> Sequence[Message]:
         while True:

@@ -94,7 +94,7 @@ class RabbitMQ(Driver):
             "log.console": "true",
             "log.console.use_colors": "off",
             "log.file": self._boot_log(member),
-            "net_ticktime": 8,  # Seconds until a silent member counts as down. The default is 60.
+            "net_ticktime": 20,  # Seconds until a silent member counts as down. The default is 60.
             "cluster_partition_handling": "pause_minority",
             "distribution.listener.interface": self.site.network.listening(member.name, "peer").host,
         }
