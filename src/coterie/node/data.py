@@ -405,10 +405,10 @@ class _Round:
                 await self._trim(place)
                 there = _nothing()
             self._found.missing += 1
+            if len(self._records) >= _COMMIT_KEYS or self._bytes + len(line.record.value) > _COMMIT_BYTES:
+                await self._append(place)
             self._records.append(line)
             self._bytes += len(line.record.value)
-            if len(self._records) >= _COMMIT_KEYS or self._bytes > _COMMIT_BYTES:
-                await self._append(place)
         await self._end_partition(place, there)
 
     async def _begin_partition(self, place: Partition) -> AsyncIterator[tuple[int, Stored]]:
