@@ -25,8 +25,8 @@ from coterie.testing.conformance import (
 
 from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 
-OTHERS = {"nats-cluster": "nats", "postgres-pooled": "postgres", "valkey": "redis"}
-"""Engines that are tried in a second way, which `make test` may leave out."""
+OTHERS = {"nats-cluster": "nats", "postgres-pooled": "postgres", "valkey": "redis", "rabbitmq": "rabbitmq"}
+"""Engines that are tried in a second way or start slowly, which `make test` may leave out."""
 
 
 def each(engines: Iterable[str], suite: Suite[Any]) -> pytest.MarkDecorator:

@@ -11,13 +11,13 @@ from hypothesis import settings
 from hypothesis.stateful import run_state_machine_as_test
 from store_machine import SETTINGS, StoreMachine
 
-from coterie.engines import all_engines
+from coterie.engines import all_engines, keeps_state
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node import open_engine
 from coterie.ports import Engine, Store
 from coterie.testing import lab
 
-SERVERS = [next(iter(engine.servers)) for engine in all_engines() if engine.servers]
+SERVERS = [next(iter(engine.servers)) for engine in all_engines() if engine.servers and keeps_state(engine)]
 
 
 @pytest.fixture(params=SERVERS)
