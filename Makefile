@@ -7,10 +7,11 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 RUN := $(VENV)/.installed-run
 DEV := $(VENV)/.installed-dev
 ENGINES := $(VENV)/.installed-engines
+PEERS := $(VENV)/.installed-peers
 # The engines that `make run ENGINE=etcd+nats` names: clients, and the servers' programs.
 NAMED := $(if $(findstring :,$(ENGINE)),,$(subst +, ,$(ENGINE)))
 
-.PHONY: help run test test-all universe bench docs check format clean
+.PHONY: help run test test-all universe peers bench docs check format clean
 .DEFAULT_GOAL := help
 
 help: ## Show this list
@@ -69,7 +70,18 @@ test-all: $(ENGINES) check ## All checks and all tests, slow ones included; comm
 universe: $(RUN) ## Break the example shop: 200 universes of faults, none may break a promise (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --universes 200 $(ARGS)
 
-bench: $(DEV) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
+$(PEERS): $(DEV)
+	@echo "Installing the workflow engines that the benchmarks compare with ..."
+	@$(PIP) -c constraints.txt --group peers
+	@npm install --silent --ignore-scripts --prefix $(VENV)/peers @restatedev/restate-server || \
+	  echo "Restate's server is not installed: that needs npm."
+	@micromamba create -q -y -p $(abspath $(VENV))/peers/conda -c conda-forge temporalio-cli || \
+	  echo "Temporal's server is not installed: that needs micromamba, or temporal on the PATH."
+	@touch $@
+
+peers: $(PEERS) ## Install DBOS, Restate and Temporal for the benchmark of workflows
+
+bench: $(PEERS) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)
 
 docs: $(DEV) ## Docs site with search, in build/docs (ARGS=--serve shows it on this machine)

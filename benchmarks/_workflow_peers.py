@@ -1,12 +1,6 @@
-"""The same workflows by DBOS and by Restate, if they are installed.
+"""The same workflow on DBOS, Restate and Temporal. `make peers` installs them.
 
-    pip install --target FOLDER dbos restate-sdk hypercorn
-    npm install --prefix FOLDER @restatedev/restate-server
-
-PYTHONPATH is then FOLDER, and `restate-server` must be on the PATH: the program itself, in
-FOLDER/node_modules/@restatedev/restate-server-linux-x64/bin.
-
-    python -m benchmarks._workflow_peers PORT      serves the workflow that Restate calls
+python -m benchmarks._workflow_peers PORT      serves the workflow that Restate calls
 """
 
 from __future__ import annotations
@@ -19,8 +13,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
+from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -28,7 +24,7 @@ from coterie.engines.system import SystemEntropy
 
 from ._workflow_node import STEPS, nothing
 
-__all__ = ["PEERS"]
+__all__ = ["installed_peers"]
 
 Turn = Callable[[], Awaitable[object]]
 
@@ -60,20 +56,15 @@ async def open_restate(_url: str, stack: AsyncExitStack) -> Turn:
     server, ingress, admin, service = _free_ports(4)
     folder = stack.enter_context(TemporaryDirectory())
     ports = {"RESTATE_INGRESS__BIND_PORT": ingress, "RESTATE_ADMIN__BIND_PORT": admin}
-    commands = (
-        ["restate-server", "--bind-ip=127.0.0.1", f"--bind-port={server}", "--listen-mode=tcp"],
-        [sys.executable, "-m", "benchmarks._workflow_peers", str(service)],
-    )
-    for command in commands:
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            env={**os.environ, **{name: str(port) for name, port in ports.items()}},
-            cwd=folder if command is commands[0] else None,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.DEVNULL,
-        )
-        stack.push_async_callback(process.wait)
-        stack.callback(process.kill)
+    command = [
+        _program("restate-server"),
+        "--bind-ip=127.0.0.1",
+        f"--bind-port={server}",
+        "--listen-mode=tcp",
+    ]
+    environment = {**os.environ, **{name: str(port) for name, port in ports.items()}}
+    await _spawn(stack, *command, env=environment, cwd=folder)
+    await _spawn(stack, sys.executable, "-m", "benchmarks._workflow_peers", str(service))
     session = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))
     place = {"uri": f"http://127.0.0.1:{service}"}
     async with asyncio.timeout(60):
@@ -83,18 +74,75 @@ async def open_restate(_url: str, stack: AsyncExitStack) -> Turn:
                 break
             await asyncio.sleep(0.2)
 
+    entropy = SystemEntropy()
+
     async def turn() -> None:
-        run = f"http://127.0.0.1:{ingress}/five/{SystemEntropy().identifier()}/run"
+        run = f"http://127.0.0.1:{ingress}/five/{entropy.identifier()}/run"
         async with session.post(run, skip_auto_headers=["Content-Type"]) as answer:
             await answer.read()
 
     return turn
 
 
-PEERS = {
-    **({"dbos": open_dbos} if find_spec("dbos") else {}),
-    **({"restate": open_restate} if find_spec("restate") and shutil.which("restate-server") else {}),
-}
+class Five:
+    """The workflow for Temporal, which wants a class at the top of a module."""
+
+    async def run(self) -> int:
+        """Call five activities. Local ones would be faster, but are not recorded one by one."""
+        execute, limit = import_module("temporalio.workflow").execute_activity, timedelta(minutes=1)
+        return sum([await execute("nothing", each, start_to_close_timeout=limit) for each in range(STEPS)])
+
+
+async def open_temporal(_url: str, stack: AsyncExitStack) -> Turn:
+    """Return what runs a workflow on Temporal's development server, which keeps a SQLite file."""
+    activity, clients, worker, workflow = (
+        import_module(f"temporalio.{name}") for name in ("activity", "client", "worker", "workflow")
+    )
+    [port], folder = _free_ports(1), stack.enter_context(TemporaryDirectory())
+    command = (_program("temporal"), "server", "start-dev", "--headless", "--ip=127.0.0.1", f"--port={port}")
+    durable = (
+        "--db-filename=temporal.db",
+        "--sqlite-pragma=journal_mode=WAL",
+        "--sqlite-pragma=synchronous=FULL",
+    )
+    await _spawn(stack, *command, *durable, cwd=folder)
+    client = None
+    async with asyncio.timeout(60):
+        while client is None:
+            await asyncio.sleep(0.5)
+            with suppress(RuntimeError):
+                client = await clients.Client.connect(f"127.0.0.1:{port}")
+    workflow.run(Five.run)
+    declared = {"workflows": [workflow.defn(sandboxed=False)(Five)], "activities": [activity.defn(nothing)]}
+    await stack.enter_async_context(worker.Worker(client, task_queue="bench", **declared))
+    execute, entropy = client.execute_workflow, SystemEntropy()
+    return lambda: execute(Five.run, id=entropy.identifier(), task_queue="bench", request_eager_start=True)
+
+
+def installed_peers(engine: str) -> dict[str, Callable[[str, AsyncExitStack], Awaitable[Turn]]]:
+    """Return the peers to compare with on an engine, and warn of those that are missing."""
+    peers: list[tuple[str, Callable[[str, AsyncExitStack], Awaitable[Turn]], object]] = [
+        ("dbos", open_dbos, find_spec("dbos"))
+    ]
+    if engine == "sqlite":  # These two keep their own files.
+        peers.append(("restate", open_restate, find_spec("restate") and _program("restate-server")))
+        peers.append(("temporal", open_temporal, find_spec("temporalio") and _program("temporal")))
+    if missing := [name for name, _, found in peers if not found]:
+        sys.stderr.write(f"NOT MEASURED: {', '.join(missing)}. `make peers` installs them.\n")
+    return {name: opener for name, opener, found in peers if found}
+
+
+def _program(name: str) -> str:
+    """Return the path of a program from `make peers` or on the PATH, or an empty string."""
+    return str(next(Path(sys.prefix).glob(f"peers/**/bin/{name}"), shutil.which(name) or ""))
+
+
+async def _spawn(stack: AsyncExitStack, *command: str, **options: Any) -> None:
+    """Run a server until `stack` is closed."""
+    quiet = asyncio.subprocess.DEVNULL
+    process = await asyncio.create_subprocess_exec(*command, stdout=quiet, stderr=quiet, **options)
+    stack.push_async_callback(process.wait)
+    stack.callback(process.kill)
 
 
 def _free_ports(count: int) -> list[int]:

@@ -1,24 +1,26 @@
-"""Workflows: what it costs to remember their steps, and how soon runs go on.
+"""Workflows: what it costs to remember their steps, and recovery time.
 
     python -m benchmarks.workflows [--quick] [--json]
 
 `five steps`: workflows of five steps that do nothing, one at a time and 64 in flight, on SQLite and on
 PostgreSQL. `raw` makes the same number of commits by hand: seven for each five steps, one after the other.
-DBOS and Restate are measured if they are installed: `_workflow_peers.py` says how. Restate keeps its log in
-files of its own, also beside PostgreSQL. `two nodes`: two processes with 64 workflows in flight each.
+`make peers` installs DBOS, Restate and Temporal's development server. The last two keep their own files, so
+they are compared with SQLite. `two nodes`: two processes with 64 workflows in flight each.
 
-`pending`: a node with 10,000 runs under way on SQLite is killed, and another one goes on with all of them.
-`sleeping`: 100,000 runs that sleep for a day, and 20,000 that have ended, beside an empty file: the time
-until a node has started, its memory, and how late it wakes a run that has slept for 11 s.
+`pending`: a node with 10,000 active runs on SQLite is killed, and another node continues all of them.
+`sleeping`: a file with 100,000 runs that sleep for a day and a million ended ones, against an empty file: the
+start-up time of a node, its memory, and how late it wakes a run after a sleep of 11 s. The ended runs are
+copies of a real one, because running them all would take ten minutes.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import subprocess
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -29,12 +31,13 @@ from coterie.testing import Cluster, lab
 
 from . import _workflow_node as program
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
-from ._workflow_peers import PEERS
+from ._workflow_peers import installed_peers
 
 __all__ = ["TITLE", "run"]
 
-TITLE = "Workflows: steps a second, and how soon runs go on"
+TITLE = "Workflows: steps a second, and recovery time"
 COMMITS = program.STEPS + 2
+TIMES_DBOS = {"sqlite": 100, "postgres": 20}
 WORKER = "_workflow_node"
 
 Turn = Callable[[], Awaitable[object]]
@@ -45,9 +48,10 @@ async def open_raw(url: str, stack: AsyncExitStack) -> Turn:
     engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     stack.push_async_callback(engine.close)
     store: Any = engine.store
+    entropy = SystemEntropy()
 
     async def turn() -> None:
-        key = SystemEntropy().identifier()
+        key = entropy.identifier()
         for number in range(COMMITS):
             await store.commit(Commit((Put(f"bench/{key}/{number}", b"x" * 40),)))
 
@@ -60,21 +64,19 @@ async def open_coterie(url: str, stack: AsyncExitStack) -> Turn:
     return program.five
 
 
-OPENERS = {"raw": open_raw, "coterie": open_coterie, **PEERS}
-
-
 @asynccontextmanager
-async def opened(url: str) -> AsyncGenerator[dict[str, Turn], None]:
+async def opened(engine: str, url: str) -> AsyncGenerator[dict[str, Turn], None]:
     """Open all candidates at `url`, in which `NAME` stands for the name of each."""
+    openers = {"raw": open_raw, "coterie": open_coterie, **installed_peers(engine)}
     async with AsyncExitStack() as stack:
-        yield {name: await opener(url.replace("NAME", name), stack) for name, opener in OPENERS.items()}
+        yield {name: await opener(url.replace("NAME", name), stack) for name, opener in openers.items()}
 
 
 def five_steps(runner: asyncio.Runner, engine: str, url: str, *, quick: bool) -> list[Row]:
     """Measure with one workflow in flight, and with 64."""
     rows: list[Row] = []
     rounds, seconds = (1, 1.0) if quick else (3, 1.5)
-    place = opened(url)
+    place = opened(engine, url)
     turns = runner.run(place.__aenter__())
     try:
         for in_flight in (1, 64):
@@ -83,7 +85,10 @@ def five_steps(runner: asyncio.Runner, engine: str, url: str, *, quick: bool) ->
                 for name, turn in turns.items()
             }
             samples = take_turns(candidates, rounds=rounds)
-            rows += compare(f"{engine}: five steps", samples, in_flight=in_flight)
+            factors = {"dbos": TIMES_DBOS[engine]} if in_flight > 1 else {}
+            peers = [name for name in turns if name not in {"raw", "coterie"}]
+            goals = [Goal("coterie", of=name, at_least=factors.get(name, 1)) for name in peers]
+            rows += compare(f"{engine}: five steps", samples, in_flight=in_flight, goals=goals)
     finally:
         runner.run(place.__aexit__(None, None, None))
     return rows
@@ -121,7 +126,18 @@ def pending(runner: asyncio.Runner, url: str, count: int) -> list[Row]:
     with worker(WORKER, url, "hold", str(count)) as (process, _):
         sample = Sample(runner.run(take_over(process)))
     goals = [Goal("coterie", at_most=10)]
-    return compare(f"sqlite: {count:,} pending runs go on", {"coterie": [sample]}, unit="s", goals=goals)
+    return compare(f"sqlite: {count:,} pending runs recover", {"coterie": [sample]}, unit="s", goals=goals)
+
+
+def copy_run(path: str, id_: str, copies: int) -> None:
+    """Copy all entries of a run to other keys, directly in a SQLite file."""
+    with closing(sqlite3.connect(path)) as file, file:
+        for entry in file.execute("SELECT * FROM kv WHERE instr(key, ?)", (id_,)).fetchall():
+            file.execute(
+                "WITH RECURSIVE copy(number) AS (SELECT 1 UNION ALL SELECT number + 1 FROM copy LIMIT ?1) "
+                "INSERT INTO kv SELECT replace(?3, ?2, printf('%08d', number)), ?4, ?5, ?6 FROM copy",
+                (copies, id_, *entry),
+            )
 
 
 def sleeping(runner: asyncio.Runner, empty: str, full: str, count: int) -> list[Row]:
@@ -130,9 +146,7 @@ def sleeping(runner: asyncio.Runner, empty: str, full: str, count: int) -> list[
     async def fill() -> None:
         async with program.started(full):
             await program.nap.start_many(((float(each),) for each in range(count)), id=str, after_s=86400)
-            none: list[tuple[()]] = [()] * (count // 5)
-            ended = await program.five.start_many(none, id=SystemEntropy().identifier)
-            await asyncio.gather(*(run.result() for run in ended))
+            await program.five.run(id="original")
 
     async def wake() -> Sample:
         async with program.started(full):
@@ -150,12 +164,13 @@ def sleeping(runner: asyncio.Runner, empty: str, full: str, count: int) -> list[
         return Sample(start_s * 1000), Sample(memory_mib)
 
     runner.run(fill())
+    copy_run(full.removeprefix("sqlite:///"), "original", 10 * count)
     found = {"empty": [idle(empty) for _ in range(3)], "full": [idle(full) for _ in range(3)]}
     rows: list[Row] = []
     for place, (part, unit, at_most) in enumerate((("start of a node", "ms", 1.5), ("memory", "MiB", 1.1))):
         samples = {name: [both[place] for both in each] for name, each in found.items()}
         rows += compare(
-            f"sqlite, {count:,} sleep: {part}",
+            f"sqlite, {count:,} sleep, {10 * count:,} ended: {part}",
             samples,
             unit=unit,
             goals=[Goal("full", of="empty", at_most=at_most)],
