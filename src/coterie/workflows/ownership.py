@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -70,7 +71,8 @@ class OwnedRun:
 
     def _open_journal(self, *, new: bool) -> Journal:
         prefix = self.node.keys.journal(self.path, self.head.turn)
-        return Journal(self.node.store, prefix, owner=self, lease=_no_lease, new=new, payloads=self.payloads)
+        owner = weakref.proxy(self)  # A cycle would leave every finished run to the garbage collector.
+        return Journal(self.node.store, prefix, owner=owner, lease=_no_lease, new=new, payloads=self.payloads)
 
     @property
     def checks(self) -> tuple[Check, ...]:

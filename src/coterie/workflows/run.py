@@ -68,6 +68,8 @@ class Run(OwnedRun, Player):
             self._work(), name=f"coterie-workflow {self.path}"
         )
         self._workflow = workflow
+        self.over: asyncio.Event = asyncio.Event()
+        """Set once this node has stopped working on the run."""
         self._adopted = adopted
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
         self._waits: Waits | None = None

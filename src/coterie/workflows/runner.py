@@ -94,7 +94,7 @@ class Runner(Runs):
     async def _settled(self, path: str) -> Head:
         run = self.runs.get(path)
         if run is not None:
-            await asyncio.wait([run.task])
+            await run.over.wait()
             if run.head.is_settled:
                 return run.head
         return await super()._settled(path)
@@ -142,7 +142,7 @@ class Runner(Runs):
 
     async def _release(self, run: Run) -> None:
         """Hand a run over. Unlike a takeover from a dead node, this does not count against the run."""
-        await asyncio.wait([run.task])
+        await run.over.wait()
         if run.head.status is Status.RUNNING:
             with suppress(CoterieError):  # Then another node takes it over once this one has left.
                 await self.store.commit(
@@ -206,6 +206,7 @@ class Runner(Runs):
                 self.events.add((head.workflow, "adopted"))
 
     def _over(self, run: Run, _task: object) -> None:
+        run.over.set()
         if self.runs.get(run.path) is run:
             del self.runs[run.path]
         if (news := self._looking.get(run.path)) is not None:

@@ -34,6 +34,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
+_NO_OPTIONS = Options()
 _AT_ONCE = 100
 """How many runs `start_many` starts at the same time."""
 
@@ -158,6 +159,9 @@ class Workflow(Generic[P, R]):
         self._function = function
         self._signature = inspect.signature(function)
         self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
+        self._positional = sum(
+            each.kind is each.POSITIONAL_OR_KEYWORD for each in self._signature.parameters.values()
+        )
         self.arguments: Codec[Any] = self._codec_of_arguments()
         """For a Struct with a field for each parameter."""
         self.result: Codec[R] = result_codec(function)
@@ -251,8 +255,9 @@ class Workflow(Generic[P, R]):
 
     async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
         chosen: dict[str, Any] = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
-        chosen["queue"] = chosen.get("queue") or self.queue
-        options = Options(**chosen)
+        if self.queue is not None and chosen.get("queue") is None:
+            chosen["queue"] = self.queue
+        options = Options(**chosen) if chosen else _NO_OPTIONS
         runs, here, id_ = self.runs(), current(), options.id
         if "id" in chosen:
             path_of(self.name, id_)  # An empty one would start another run each time.
@@ -357,6 +362,8 @@ class Workflow(Generic[P, R]):
         return encoded
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        if not kwargs and len(args) == self._positional == len(self._defaults):  # The usual case is cheap.
+            return dict(zip(self._defaults, args, strict=True))
         try:
             return self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:

@@ -49,6 +49,7 @@ _PUT_ONE = _PUT.format(_ROW)
 _PUT_ROWS = _PUT.format(", ".join([_ROW] * _ROWS))
 _RECORDS = 16
 """How many records one statement appends. After each statement, the writer has to wait for the GIL."""
+_DELETE_ROWS = f"DELETE FROM kv WHERE key IN ({', '.join('?' * _ROWS)})"  # noqa: S608 - only placeholders
 _VERSION = "SELECT version FROM kv WHERE key = ?"
 _COUNT = "SELECT count(*) FROM kv WHERE key >= ? AND key < ?"
 _MAX_VERSIONS = 8192
@@ -71,11 +72,14 @@ class Applied:
     next_expiry: float | None = None
     """When the first lease ends, in seconds since boot."""
 
-    def changes(self) -> Iterator[tuple[int, tuple[Change, ...]]]:
-        """Yield the revision and the changes of each commit. Only watches need them."""
+    def changes(self, prefixes: tuple[str, ...]) -> Iterator[tuple[int, tuple[Change, ...]]]:
+        """Yield the revision of each commit that changes keys with these prefixes, and those changes."""
         for revision, puts, deleted in self.commits:
-            put = [Change(put.key, put.value, revision) for put in puts]
-            yield revision, (*put, *(Change(key, None, revision) for key in deleted))
+            changes = [Change(put.key, put.value, revision) for put in puts if put.key.startswith(prefixes)]
+            if deleted:
+                changes += [Change(key, None, revision) for key in deleted if key.startswith(prefixes)]
+            if changes:
+                yield revision, tuple(changes)
 
 
 @dataclass(slots=True)
@@ -102,6 +106,8 @@ class Applier:
         """Changes when another program writes to the file."""
         self._puts: list[str | bytes | int] = []
         """Puts for `_flush`: key, value, version and lease of each, one after the other."""
+        self._deletes: dict[str, None] = {}
+        """Keys that `_flush` deletes, after the puts."""
         # The versions of recently used keys, 0 for an absent one, so that a compare-and-set of them needs no
         # query. No other process writes to the file while this one holds the writer lock. When the younger
         # generation is full it becomes the older one, and the keys that were not used since are dropped.
@@ -123,6 +129,7 @@ class Applier:
 
     def _load(self) -> None:
         self._puts.clear()
+        self._deletes.clear()
         self._versions.clear()
         self._older_versions.clear()
         meta = dict(self._execute("SELECT name, value FROM meta"))
@@ -237,7 +244,7 @@ class Applier:
         self._execute("DELETE FROM sessions WHERE seen < ?", (self._clock.monotonic() - unseen_s,))
 
     def _flush(self) -> None:
-        """Write the puts, several in one statement, which takes a third of the time."""
+        """Write the puts and deletes, several in one statement, which takes a third of the time."""
         columns = self._puts
         if columns:
             step = _COLUMNS * _ROWS
@@ -248,6 +255,10 @@ class Applier:
             if rest:
                 self._sql.executemany(_PUT_ONE, rest)
             columns.clear()
+        if self._deletes:
+            keys = [*self._deletes, *[None] * (-len(self._deletes) % _ROWS)]
+            self._sql.executemany(_DELETE_ROWS, [keys[at : at + _ROWS] for at in range(0, len(keys), _ROWS)])
+            self._deletes.clear()
 
     # Keys
 
@@ -273,6 +284,7 @@ class Applier:
             key = put.key
             self._puts += (key, put.value, revision, put.lease)
             versions[key] = revision
+            self._deletes.pop(key, None)
         deleted = [key for key in deletes if self._delete(key)] if deletes else ()
         for fence in commit.fences:
             self._execute(_FENCE, (fence.name, fence.token))
@@ -285,8 +297,7 @@ class Applier:
         """Delete an entry; return whether there was one."""
         if not self._version(key):
             return False
-        self._flush()
-        self._execute("DELETE FROM kv WHERE key = ?", (key,))
+        self._deletes[key] = None
         self._versions[key] = ABSENT
         return True
 
@@ -295,7 +306,7 @@ class Applier:
         if version is None:
             version = self._older_versions.get(key)
             if version is None:
-                # Puts that are not flushed have their versions in memory, so the file has the rest.
+                # Writes that are not flushed have their versions in memory, so the file has the rest.
                 row = self._execute(_VERSION, (key,)).fetchone()
                 version = ABSENT if row is None else row[0]
             self._versions[key] = version

@@ -117,15 +117,10 @@ class _Peer(Connection):
 
     def notify(self, applied: Applied) -> None:
         """Send the part of `applied` that the follower subscribes to."""
-        commits = []
-        if self._prefixes:
-            for revision, puts, deleted in applied.commits:
-                changes: list[tuple[str, bytes | None]] = [
-                    (put.key, put.value) for put in puts if put.key.startswith(self._prefixes)
-                ]
-                changes += [(key, None) for key in deleted if key.startswith(self._prefixes)]
-                if changes:
-                    commits.append((revision, changes))
+        commits = [
+            (revision, [(change.key, change.value) for change in changes])
+            for revision, changes in (applied.changes(self._prefixes) if self._prefixes else ())
+        ]
         if not commits and not applied.appended:
             return
         if self.congested:

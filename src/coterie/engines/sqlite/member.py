@@ -323,7 +323,7 @@ class Member:
 
     def _publish(self, applied: Applied) -> None:
         if self.notifier.watched:
-            self.notifier.publish(applied.changes())
+            self.notifier.publish(applied.changes(self.notifier.prefixes()))
         if applied.appended:
             self.notifier.readers.wake(applied.appended)
 
