@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from postgres_tools import create, engine_at
 
@@ -35,3 +37,19 @@ async def test_a_lease_may_end_with_more_entries_than_are_read_at_once() -> None
                 there.update(change.key for change in batch.changes if change.value is not None)
                 assert len(there - {"before", "after"}) in {0, ENTRIES}, "a part of a commit"
             assert there == {"before", "after"}
+
+
+@pytest.mark.parametrize("expires", [False, True])
+async def test_a_lease_may_end_with_more_entries_than_the_server_has_locks(expires: bool) -> None:
+    async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:
+        store = engine.store
+        lease = await store.grant(3600)
+        await engine.query(
+            "INSERT INTO @.kv SELECT 'held/' || n, '', 1, $1 FROM generate_series(1, 30000) n", lease
+        )
+        await engine.end_lease(lease, due=True)
+        assert await engine.query("SELECT count(*) FROM @.kv") == [(30_000,)], "it is not due yet"
+        await (engine.query("UPDATE @.leases SET ends = now()") if expires else store.revoke(lease))
+        while (await store.scan("held/", limit=1)).entries:
+            assert expires
+            await asyncio.sleep(0.1)

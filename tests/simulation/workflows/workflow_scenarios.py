@@ -18,7 +18,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from coterie import App, Cancelled, Conflict, CoterieError, Transaction, sleep, step, step_key, wait_for
+from coterie import (
+    App,
+    Cancelled,
+    Conflict,
+    CoterieError,
+    Transaction,
+    gather,
+    sleep,
+    step,
+    step_key,
+    wait_for,
+)
 from coterie.ports.store import ABSENT, Check
 from coterie.runtime import Journal
 from coterie.testing.simulation import Violation, World
@@ -86,11 +97,17 @@ class Trips:
             self.bank.voided.add(step_key())
 
         @app.workflow
+        async def rest(nap_s: float) -> None:
+            await sleep(nap_s)
+
+        @app.workflow
         async def travel(trip: str, nap_s: float) -> int:
             await step(charge, trip, undo=refund)
             for what in BOOKINGS:
                 await step(book, trip, what, undo=unbook)
                 await sleep(nap_s)
+            if nap_s:
+                return (await gather(step(rest, nap_s), sleep(2 * nap_s), wait_for(self.guests)))[2]
             return await wait_for(self.guests)
 
         @app.workflow

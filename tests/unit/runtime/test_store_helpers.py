@@ -13,7 +13,7 @@ from coterie.engines.memory.store import MemoryStore
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import DeadlineExceeded, LeaseLost, Outcome
 from coterie.ports.store import Batch, Commit, Put
-from coterie.runtime import Attempts, StoreLease, follow, read_all
+from coterie.runtime import Attempts, Retention, StoreLease, follow, read_all
 
 
 class SetClock(SystemClock):
@@ -105,3 +105,8 @@ async def test_a_prefix_is_followed(store: MemoryStore) -> None:
     with pytest.raises(asyncio.CancelledError):
         await following
     assert [[change.key for change in batch.changes] for batch in seen] == [[], ["a/1"]]
+
+
+async def test_retention_spreads_many_entries_over_several_leases(store: MemoryStore) -> None:
+    retention = Retention(store, 3600)
+    assert len({await retention.lease() for _ in range(25_000)}) == 3

@@ -8,6 +8,8 @@ import pytest
 
 from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, gather, step, wait_for
 from coterie.context import CURRENT, Call, current
+from coterie.engines.memory.store import MemoryStore
+from coterie.node import Node, NodeConfig
 from coterie.testing import Cluster, run_workflow
 
 app = App("sagas")
@@ -221,3 +223,21 @@ async def test_a_step_streams_its_progress_while_it_runs() -> None:
         async for number in (await counts.start()).follow(progress):
             effects.append(str(number))  # noqa: PERF401 - the step waits for each one
     assert effects == ["0", "1", "2"]
+
+
+async def test_ended_runs_are_kept_for_as_long_as_configured(monkeypatch: pytest.MonkeyPatch) -> None:
+    grant, granted = MemoryStore.grant, {}
+
+    async def noted(store: MemoryStore, ttl_s: float) -> int:
+        granted[lease := await grant(store, ttl_s)] = ttl_s
+        return lease
+
+    monkeypatch.setattr(MemoryStore, "grant", noted)
+    node = Node(app, NodeConfig(engine="memory://", http="off", runs_s=7200))
+    await node.start()
+    try:
+        await downloads()
+        entries = (await downloads.runs().store.scan("sagas/workflow/")).entries
+        assert {granted[entry.lease] for entry in entries} == {7200 + 7200 / 24}
+    finally:
+        await node.close()

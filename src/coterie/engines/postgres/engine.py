@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from ...errors import Conflict
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.store import Check, Commit
 from .config import PostgresConfig
 from .connection import Connection
 from .guarantees import Settings, guarantees
@@ -28,6 +30,15 @@ _APPLY = (
 )
 _PUT = "CALL @.put($1, $2, $3, $4, $5, $6, NULL, NULL)"
 _END_LEASE = "CALL @.end_lease($1, $2)"
+# `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
+# with over 2,000 entries is marked as over, which keeps renewals out, and then shrinks by ordinary commits.
+_SURPLUS = """
+WITH surplus AS (SELECT key, version FROM @.kv WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
+  ended AS (UPDATE @.leases SET ends = least(ends, clock_timestamp())
+    WHERE id = $1 AND (NOT $2 OR ends <= clock_timestamp()) AND EXISTS (SELECT FROM surplus) RETURNING id)
+SELECT key, version FROM surplus, ended
+"""
+_AT_ONCE = 50
 _APPEND_HERE = "SELECT * FROM @.append_here($1, $2, $3, $4, $5)"
 _APPEND = (
     "SELECT * FROM"
@@ -112,7 +123,17 @@ class PostgresEngine:
 
     async def end_lease(self, lease: int, *, due: bool) -> None:
         """End a lease and delete its entries. With `due`, only if its time is over by then."""
+        while entries := await self.query(_SURPLUS, lease, due):
+            parts = (entries[first : first + _AT_ONCE] for first in range(0, len(entries), _AT_ONCE))
+            await asyncio.gather(*map(self._delete_unchanged, parts))
+            if due:
+                return  # The next poll continues, so that watches and other leases do not wait.
         await self.query(_END_LEASE, lease, due)
+
+    async def _delete_unchanged(self, entries: Sequence[tuple[str, int]]) -> None:
+        checks = tuple(Check(key, version) for key, version in entries)
+        with suppress(Conflict):
+            await self.store.commit(Commit((), tuple(check.key for check in checks), checks))
 
     async def query(self, statement: str, *values: Any, idempotent: bool = True) -> list[Any]:
         """Return the rows of `statement`, in which `@` stands for the schema."""

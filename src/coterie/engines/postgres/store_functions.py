@@ -58,7 +58,9 @@ CREATE FUNCTION @.lock_id(p_kind text, p_name text) RETURNS bigint LANGUAGE sql 
 $body$;
 
 CREATE FUNCTION @.groups_of(p_key text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $body$
-  SELECT array_remove(ARRAY[split_part(p_key, '/', 1), substring(p_key from '^[^/]*/[^/]*/[^/]*/')], NULL)
+  SELECT array_remove(ARRAY[split_part(p_key, '/', 1), CASE WHEN p_key LIKE '%/%/%/%' THEN
+    split_part(p_key, '/', 1) || '/' || split_part(p_key, '/', 2) || '/' || split_part(p_key, '/', 3) || '/'
+  END], NULL)
 $body$;
 
 CREATE FUNCTION @.group_of_range(p_prefix text) RETURNS text LANGUAGE sql IMMUTABLE AS $body$
@@ -156,9 +158,9 @@ BEGIN
         v_number := v_found;
       END IF;
     ELSIF v_step.kind = 5 THEN
-      IF EXISTS (SELECT FROM @.kv WHERE key = v_step.name) THEN
+      DELETE FROM @.kv WHERE key = v_step.name;
+      IF FOUND THEN
         v_version := coalesce(v_version, nextval('@.version'));
-        DELETE FROM @.kv WHERE key = v_step.name;
         INSERT INTO @.changes (version, key) VALUES (v_version, v_step.name);
         v_wrote := true;
       END IF;

@@ -57,6 +57,7 @@ _MAX_VERSIONS = 8192
 _FENCE = (
     "INSERT INTO fences VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET token = max(token, excluded.token)"
 )
+_LEASE_OPERATIONS = frozenset({Grant, Renew, Revoke, Expire})
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -130,6 +131,7 @@ class Applier:
     def _load(self) -> None:
         self._puts.clear()
         self._deletes.clear()
+        self._next_expiry: float | None = None
         self._versions.clear()
         self._older_versions.clear()
         meta = dict(self._execute("SELECT name, value FROM meta"))
@@ -208,7 +210,9 @@ class Applier:
             self._roll_back()
             raise
         self._stored_revision = self._newest_revision = self._revision
-        applied.next_expiry = self.next_expiry()
+        if self._next_expiry is None or not _LEASE_OPERATIONS.isdisjoint(map(type, operations)):
+            self._next_expiry = self.next_expiry()  # There may be thousands of leases.
+        applied.next_expiry = self._next_expiry
         return applied
 
     def _refresh(self) -> None:
