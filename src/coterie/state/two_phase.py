@@ -33,7 +33,9 @@ from ..errors import (
     InvalidConfiguration,
     NotFound,
     Outcome,
+    Overloaded,
     Unavailable,
+    outcome_of,
 )
 from ..membership import MembershipBlock
 from ..ports import Participant
@@ -162,7 +164,7 @@ class Coordinator:
             await self._decide(id_, record, branches, unchanged, write)
             try:
                 await self._end(id_)
-            except Unavailable as error:
+            except (Overloaded, Unavailable) as error:
                 raise Unavailable(
                     f"{name} is decided, and a database has yet to commit: {error.message}",
                     hint="it does so as soon as it answers; do not repeat the transaction",
@@ -190,7 +192,12 @@ class Coordinator:
                     raise failure
             await write(Decision(id_, Put(key, _encode(decided)), Check(key, version)))
         except Exception as error:
-            committed = await self._end(id_)
+            try:
+                committed = await self._end(id_)
+            except CoterieError as cleanup:
+                if outcome_of(error) is Outcome.UNKNOWN:  # A refused cleanup says nothing about the decision.
+                    cleanup.outcome = Outcome.UNKNOWN
+                raise
             if committed:  # Only the Store's answer was lost.
                 return
             if committed is False and isinstance(error, CoterieError):
@@ -253,7 +260,7 @@ class Coordinator:
             _log.error("the transaction %s of %s: %s", global_id, record.name, record.error)
         raise HeuristicOutcome(
             f"the transaction {global_id} of {record.name}: {record.error}",
-            hint=f"mend the data by hand, then: coterie in-doubt forget TARGET {global_id}",
+            hint=f"repair the data by hand, then: coterie in-doubt forget TARGET {global_id}",
         )
 
     def _name(self, id_: str, database: str) -> str:
@@ -285,7 +292,7 @@ class Coordinator:
         ]
 
     async def forget(self, global_id: str) -> None:
-        """Delete the record of a transaction that somebody has mended by hand."""
+        """Delete the record of a transaction that somebody has repaired by hand."""
         key = self._prefix + global_id
         entry = await self._store.get(key)
         if entry is None:

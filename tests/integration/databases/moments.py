@@ -17,7 +17,7 @@ from coterie.runtime import read_all
 from coterie.state.two_phase import prefix_of, read_transaction
 from coterie.testing import Cluster
 
-Fault = Literal["dies", "stands still", "gets no answer"]
+Fault = Literal["dies", "stands still", "gets no answer", "is cut off"]
 """What happens to the node, before or after it has done something."""
 MOMENTS = 7
 """The record; two databases prepare; the decision; two databases commit; the record is deleted."""
@@ -37,6 +37,8 @@ class Moment:
     def watch(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         async def watched(*arguments: Any, **named: Any) -> Any:
             self._count += 1
+            if self.fault == "is cut off" and self._count == self.number + 1:
+                raise Unavailable("the connection is refused", outcome=Outcome.NOT_APPLIED)
             here = self._count == self.number
             if here and self.before:
                 await self._break()
@@ -49,7 +51,7 @@ class Moment:
 
     async def _break(self) -> None:
         self.reached.set()
-        if self.fault == "gets no answer":
+        if self.fault in {"gets no answer", "is cut off"}:
             raise Unavailable("the answer is lost")
         await self.over.wait()
 
@@ -146,7 +148,7 @@ async def trial(outside: Accounts, number: int, fault: Fault, *, before: bool, w
         if fault == "dies":
             saving.cancel()
             await cluster.kill(0)
-        if fault != "gets no answer":
+        if fault in {"dies", "stands still"}:
             await count_out(second, first.id)
         if fault == "stands still":
             async with asyncio.timeout(within_s):

@@ -56,6 +56,10 @@ class Bank:
         return {trip for key, trip in self.charged.items() if key not in self.voided}
 
 
+async def nap(seconds: float) -> None:
+    await sleep(seconds)
+
+
 class Trips:
     """The program."""
 
@@ -96,9 +100,7 @@ class Trips:
         async def refund(trip: str) -> None:
             self.bank.voided.add(step_key())
 
-        @app.workflow
-        async def rest(nap_s: float) -> None:
-            await sleep(nap_s)
+        rest = app.workflow(nap)
 
         @app.workflow
         async def travel(trip: str, nap_s: float) -> int:
