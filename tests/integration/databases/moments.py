@@ -37,7 +37,7 @@ class Moment:
     def watch(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         async def watched(*arguments: Any, **named: Any) -> Any:
             self._count += 1
-            if self.fault == "is cut off" and self._count == self.number + 1:
+            if self.fault == "is cut off" and self.reached.is_set() and self._count == self.number + 1:
                 raise Unavailable("the connection is refused", outcome=Outcome.NOT_APPLIED)
             here = self._count == self.number
             if here and self.before:

@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 
 from coterie.testing.verify.systems.node import app
+from coterie.workflows import Runner
+from coterie.workflows.run import Run
 
 sys.path.append(str(Path(__file__).parents[2] / "simulation" / "workflows"))
 
@@ -16,3 +18,10 @@ __all__ = ["app"]
 
 mutate, _ = MUTANTS[os.environ["MUTANT"]]
 mutate()
+
+
+async def _unaware(*_: object) -> None:
+    """A node that checks whether it still owns a run would hide a missing fence most of the time."""
+
+
+Run.check_owned = Runner._stop_if_replaced = _unaware  # type: ignore[assignment,method-assign]

@@ -36,7 +36,7 @@ _SURPLUS = """
 WITH surplus AS (SELECT key, version FROM @.kv WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
   ended AS (UPDATE @.leases SET ends = least(ends, clock_timestamp())
     WHERE id = $1 AND (NOT $2 OR ends <= clock_timestamp()) AND EXISTS (SELECT FROM surplus) RETURNING id)
-SELECT key, version FROM surplus, ended
+SELECT key, version, EXISTS (SELECT FROM ended) AS ended FROM surplus
 """
 _AT_ONCE = 50
 _APPEND_HERE = "SELECT * FROM @.append_here($1, $2, $3, $4, $5)"
@@ -124,14 +124,16 @@ class PostgresEngine:
     async def end_lease(self, lease: int, *, due: bool) -> None:
         """End a lease and delete its entries. With `due`, only if its time is over by then."""
         while entries := await self.query(_SURPLUS, lease, due):
+            if not entries[0]["ended"]:  # It was renewed meanwhile.
+                return
             parts = (entries[first : first + _AT_ONCE] for first in range(0, len(entries), _AT_ONCE))
             await asyncio.gather(*map(self._delete_unchanged, parts))
             if due:
                 return  # The next poll continues, so that watches and other leases do not wait.
         await self.query(_END_LEASE, lease, due)
 
-    async def _delete_unchanged(self, entries: Sequence[tuple[str, int]]) -> None:
-        checks = tuple(Check(key, version) for key, version in entries)
+    async def _delete_unchanged(self, entries: Sequence[tuple[str, int, bool]]) -> None:
+        checks = tuple(Check(key, version) for key, version, _ in entries)
         with suppress(Conflict):
             await self.store.commit(Commit((), tuple(check.key for check in checks), checks))
 

@@ -85,7 +85,8 @@ def test_a_deleted_entry_is_absent_and_deleting_it_again_changes_nothing(
 def test_only_what_a_commit_changed_is_told(applier: Applier) -> None:
     applied = applier.apply([put("a"), delete("a", "b"), delete("b")], lambda _results: ())
     told = [
-        [(change.key, change.value, change.version) for change in changes] for _, changes in applied.changes()
+        [(change.key, change.value, change.version) for change in changes]
+        for _, changes in applied.changes(("",))
     ]
     assert told == [[("a", b"value", 1)], [("a", None, 2)]]
 
