@@ -238,7 +238,7 @@ async def call_raw(port: str, *, naive: bool = False) -> AsyncIterator[Call]:
 
 
 def _messages() -> tuple[Any, Any]:
-    from google.protobuf import (  # type: ignore[import-untyped]
+    from google.protobuf import (  # type: ignore[import-untyped,unused-ignore]
         descriptor_pb2,
         descriptor_pool,
         message_factory,
