@@ -233,3 +233,19 @@ async def test_a_broker_that_dies_and_comes_back_has_what_it_acknowledged() -> N
         found = (await engine.log.read("topic", 0, 0)).records
         assert [stored.record.value for stored in found] == [b"kept", b"new"]
         await engine.close()
+
+
+async def test_clients_carry_on_without_a_broker_that_stays_dead() -> None:
+    async with lab.start("kafka", members=3) as cluster:
+        engines = [await opened(cluster.url) for _ in range(4)]
+        await asyncio.gather(*(each.log.create("topic", 1) for each in engines))
+        log = engines[0].log
+        await append(log, b"kept")
+        # The broker to which this client sends its questions about topics.
+        await cluster.kill((await asyncio.to_thread(log._topics._admin.list_topics)).controller_id)
+        found = []
+        for _ in range(10):  # Fewer than it takes the library to refresh its metadata by itself.
+            with suppress(Unavailable):
+                found = found or values(await everything(log))
+        assert found == [b"kept"]
+        await asyncio.gather(*(each.close() for each in engines))

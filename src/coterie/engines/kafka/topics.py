@@ -77,6 +77,7 @@ class Topics:
             self._admin = AdminClient(config.options, error_cb=self._errors.append)
         except KafkaException as error:
             raise InvalidConfiguration(f"Kafka at {self._server}: {error.args[0].str()}") from error
+        self._refreshing: asyncio.Future[None] | None = None
         self._settings: dict[str, str] = {}
         self.replicas: int = config.replicas
 
@@ -202,10 +203,22 @@ class Topics:
         except KafkaException as error:
             if error.args[0].code() in GONE:
                 raise NotFound(error.args[0].str()) from error
+            if error.args[0].code() < 0:  # The library's own error: no broker has answered.
+                await self._refresh()
             raise translated(self._cause(error.args[0]), self._server, outcome) from error
         self._admin.poll(0)
         self._errors.clear()
         return result
+
+    async def _refresh(self) -> None:
+        """Fetch metadata from any broker. Until then, the library sends all requests to the same dead one."""
+        if self._refreshing is None or self._refreshing.done():
+            self._refreshing = asyncio.get_running_loop().run_in_executor(None, self._fetch_metadata)
+        await asyncio.shield(self._refreshing)
+
+    def _fetch_metadata(self) -> None:
+        with suppress(KafkaException):  # Any name will do. Without one, the answer would list all topics.
+            self._admin.list_topics(self._config.prefix, timeout=1.0)
 
     def _cause(self, error: KafkaError) -> KafkaError:
         """Return the reason for a timeout, such as a refused login, if the library has reported one."""
