@@ -174,7 +174,7 @@ class CloudEvents(Json):
         if prefix == _HTTP_PREFIX:  # Bindings with HTTP's names also have its percent-encoding.
             attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
             attributes["datacontenttype"] = self.content_type
-        self.id_header = f"{prefix}id"
+        self.id_header: str = f"{prefix}id"
         self._headers = {prefix + name: text for name, text in attributes.items()}
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:

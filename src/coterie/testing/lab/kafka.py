@@ -31,7 +31,7 @@ class Kafka(Driver):
         version=_VERSION,
     )
     scheme = "kafka"
-    timeout_s = 240.0  # Three JVMs start slowly on a busy machine.
+    timeout_s: ClassVar[float] = 240.0  # Three JVMs start slowly on a busy machine.
 
     def _run_class(self, name: str, *arguments: str) -> list[str]:
         # Small heaps and a quick start: the laboratory is no place for long runs.
