@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from .app.app import App
 from .codec import EncryptionKeys
+from .context import Principal
 from .errors import (
     AlreadyExists,
     Cancelled,
@@ -43,6 +44,7 @@ from .version import __version__ as __version__
 if TYPE_CHECKING:
     from .coordination import JobPolicy, Lease, Tick
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
+    from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
     from .services import Replicated, idempotent, limit, policy, priority, quorum
     from .state import Database, Item, MapChange, StrongMap, Transaction
     from .topics import Event, Sliding, Topic, Tumbling
@@ -63,6 +65,8 @@ else:
     from importlib import import_module
 
     _BLOCKS = {
+        **dict.fromkeys(("ANYONE", "MEMBERS", "Question", "Role"), "runtime.rules"),
+        **dict.fromkeys(("acting_as", "allow", "principal"), "runtime.rules"),
         **dict.fromkeys(("JobPolicy", "Lease", "Tick"), "coordination"),
         **dict.fromkeys(("Hedge", "Policy", "Retry", "deadline", "idempotency_key"), "resilience"),
         **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
@@ -80,6 +84,8 @@ else:
 
 
 __all__ = [
+    "ANYONE",
+    "MEMBERS",
     "AlreadyExists",
     "App",
     "Cancelled",
@@ -106,11 +112,14 @@ __all__ = [
     "Parked",
     "PermissionDenied",
     "Policy",
+    "Principal",
     "Query",
+    "Question",
     "RateLimited",
     "RemoteError",
     "Replicated",
     "Retry",
+    "Role",
     "Signal",
     "Sliding",
     "SqlConnection",
@@ -121,6 +130,8 @@ __all__ = [
     "Tumbling",
     "Unavailable",
     "Workflow",
+    "acting_as",
+    "allow",
     "deadline",
     "gather",
     "idempotency_key",
@@ -129,6 +140,7 @@ __all__ = [
     "now",
     "patched",
     "policy",
+    "principal",
     "priority",
     "quorum",
     "sleep",

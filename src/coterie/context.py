@@ -22,13 +22,18 @@ class Principal(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, g
     """Who a call is made for. The gateway finds that out from credentials, never from an argument."""
 
     kind: str
-    """`user`, `service` (an API key or a certificate), `app` (another app), `anonymous`, or `node`."""
+    """`user`, `service` (an API key), `cert`, `app` (another app), `anonymous`, or `node`."""
     name: str
     tenant: str = ""
     groups: tuple[str, ...] = ()
     """As the identity provider names them. `app.grant` gives them roles."""
     roles: tuple[str, ...] = ()
     """The roles that its credential carries, in addition to those that the app grants."""
+
+    @property
+    def identity(self) -> tuple[str, str, str]:
+        """What tells it from all others, and stays the same when its groups or roles change."""
+        return self.kind, self.name, self.tenant
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.name}" if self.name else self.kind

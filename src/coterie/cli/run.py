@@ -44,6 +44,7 @@ def command(target: str, until_eof: bool, json_: bool, **options: Any) -> None:
     app, config, _ = load(target, options)
     # Has no effect if the program has set up logging itself.
     logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(name)s: %(message)s")
+    logging.getLogger("coterie.audit").setLevel(logging.INFO)  # The copy of the audit log outside the engine.
     run_async(_serve(app, config, until_eof=until_eof, as_json=json_))
 
 

@@ -10,6 +10,8 @@ from .engines import check_guarantees, open_databases, open_ports, open_topics, 
 
 __all__ = ["open_runtime"]
 
+_AUTHENTICATORS = {"oidc", "api_keys", "client_ca", "login"}
+
 
 @asynccontextmanager
 async def open_runtime(
@@ -37,6 +39,10 @@ async def open_runtime(
             stack.push_async_callback(wire.close)
             ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
         blocks = tuple(blocks)
+        if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
+            from ..security.permission_block import PermissionBlock
+
+            blocks += (PermissionBlock,)
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(
             app, config, ports, blocks, name=name, node=node, observers=observers, timeout_s=timeout_s

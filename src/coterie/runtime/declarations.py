@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from ..errors import InvalidConfiguration
 
 if TYPE_CHECKING:
     from .operations import Observer
+    from .rules import Action, Grant, Role, Rule, Who
 
 __all__ = ["Declarations", "Startable", "checked_function", "checked_name"]
 
@@ -53,6 +54,9 @@ class Declarations:
         self.name: str = checked_name("an app", name)
         self.observers: list[Observer] = []
         """Who follows the operations of this program, on every node."""
+        self.rules: dict[tuple[Action, str], Rule] = {}
+        """Who may do what, by action and target."""
+        self.grants: list[Grant] = []
         self._declared: dict[type, dict[str, Any]] = {}
 
     def __repr__(self) -> str:
@@ -77,6 +81,23 @@ class Declarations:
         self.observers.append(observer)
         return observer
 
+    def grant(self, role: Role, *, to: Iterable[str] = ()) -> Role:
+        """Give `role` to the principals that match a pattern, such as `user:*@example.org` or `group:staff`.
+
+        Without `to`, only an API key or a login link that names the role has it.
+        """
+        from .rules import Grant
+
+        self.grants.append(Grant(role, to))
+        return role
+
+    def restrict(self, action: Action, target: str, who: Who | None) -> None:
+        """Add the rule of a declaration, if it has one. Blocks call this for `allow=`, `read=` and so on."""
+        if who is not None:
+            from .rules import Rule, allow
+
+            self.rules[action, target] = who if isinstance(who, Rule) else allow(who)
+
     def declared(self, kind: type[D]) -> Mapping[str, D]:
         """Return what was declared of this kind, by name, in the order of declaration."""
         return self._declared.get(kind, {})
@@ -91,12 +112,14 @@ def checked_name(what: str, name: str) -> str:
     return name
 
 
-def checked_function(what: str, function: Any, first: str = "") -> None:
+def checked_function(what: str, function: Any, first: str = "", *, allows: bool = False) -> None:
     """Raise `InvalidConfiguration` unless `function` is `async` and takes a first argument called `first`."""
     # An object may be one as well: a scheduled transaction, for instance.
     called = type(function).__call__ if callable(function) else None
     if not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(called)):
         raise InvalidConfiguration(f"{what} must be an `async def` function, not {function!r}")
+    if hasattr(function, "__coterie_allow__") and not allows:
+        raise InvalidConfiguration(f"@allow has no effect on {what}", hint="it is for methods and workflows")
     if not first:
         return
     try:

@@ -1,8 +1,8 @@
 """The one hook that sees every operation: each call, commit, lock and scheduled run.
 
 An operation is seen from outside: what kind it is, its name, who asked for it, until when, how it ended and
-how long it took. Traces, metrics, permissions and the simulator's recorder get it as an `Observer`.
-Nothing is built for a kind of operation without observers.
+how long it took. Traces, metrics and the simulator's recorder get it as an `Observer`.
+Nothing is built for a kind of operation without observers. Permissions are checked by `authorize`.
 
     with operations.begin("acquire", "stock", spec) as operation:
         operation.result = await acquire(spec)
@@ -11,13 +11,16 @@ Nothing is built for a kind of operation without observers.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Literal, Self, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, get_args
 
 from ..context import CURRENT, Call
 from ..errors import CoterieError, Outcome
 from .events import PolicyEvent
+
+if TYPE_CHECKING:
+    from .rules import Action
 
 __all__ = ["KINDS", "Kind", "Observer", "Operation", "Operations"]
 
@@ -180,6 +183,8 @@ class Operations:
         self._observers: tuple[Observer, ...] = ()
         self._by_kind: dict[Kind, tuple[Observer, ...]] = dict.fromkeys(KINDS, ())
         self._time = time
+        self.authorizer: Callable[..., None] | None = None
+        """`Permissions.authorize`, if the app has rules. Hot paths skip `authorize` while it is None."""
         self.attempts: bool = False
         """Whether anybody wants to know of each attempt of a call."""
         for observer in observers:
@@ -196,6 +201,19 @@ class Operations:
     def observed(self, kind: Kind) -> bool:
         """Return whether anybody observes operations of this kind."""
         return bool(self._by_kind[kind])
+
+    def authorize(
+        self,
+        action: Action,
+        target: str,
+        key: str = "",
+        arguments: Callable[[], Mapping[str, Any]] = dict,
+        call: Call | None = None,
+    ) -> None:
+        """Raise `PermissionDenied` if a rule forbids this in `call`, by default the current one."""
+        if (authorizer := self.authorizer) is not None:
+            metadata = (call or CURRENT.get()).metadata
+            authorizer(metadata and metadata.principal, action, target, key, arguments)
 
     def begin(self, kind: Kind, name: str, subject: Any = None) -> Operation:
         """Return the operation that now begins, to be used with `with`."""

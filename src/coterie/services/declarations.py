@@ -16,6 +16,7 @@ from .registry import ErrorRegistry
 
 if TYPE_CHECKING:
     from ..resilience import AdaptiveLimitConfig, Balancer, Policy, QueueConfig
+    from ..runtime.rules import Rule, Who
     from .client import ClientSpec
     from .instances import Instances
     from .spec import Admission, ServiceSpec
@@ -74,6 +75,7 @@ class ServiceDeclarations(Declarations):
         policy: Policy | None = None,
         limit: int | AdaptiveLimitConfig | None = None,
         queue: QueueConfig | None = None,
+        allow: Who | None = None,
     ) -> Callable[[type[S]], type[S]]: ...
     def service(
         self,
@@ -83,6 +85,7 @@ class ServiceDeclarations(Declarations):
         policy: Policy | None = None,
         limit: int | AdaptiveLimitConfig | None = None,
         queue: QueueConfig | None = None,
+        allow: Who | None = None,
     ) -> Any:
         """Declare a service: each public `async def` method of the class can be called from anywhere.
 
@@ -92,6 +95,8 @@ class ServiceDeclarations(Declarations):
         further calls wait for a moment, as `queue` says, and all others are refused (`Overloaded`). The limit
         does not count streams, nor calls that the node makes to itself, since those are a part of calls that
         it has admitted already.
+
+        `allow` says who may call the methods that have no `@allow`; by default, only the app itself.
         """
 
         def declare(cls: type[S]) -> type[S]:
@@ -99,6 +104,8 @@ class ServiceDeclarations(Declarations):
             checked_name("a service", spec.name)
             _check_class(cls)
             self.declare("service", spec)
+            for method in spec.methods.values():
+                self.restrict("call", method.target, _rule_of(cls, method.name) or allow)
             return cls
 
         return declare if cls is None else declare(cls)
@@ -146,6 +153,15 @@ class ServiceDeclarations(Declarations):
             return cls
 
         return declare if cls is None else declare(cls)
+
+
+def _rule_of(cls: type[Any], name: str) -> Rule | None:
+    """Return the `@allow` of a method, or else of the method that it overrides."""
+    for base in cls.__mro__:
+        marked = inspect.unwrap(vars(base).get(name, object), stop=lambda f: hasattr(f, "__coterie_allow__"))
+        if hasattr(marked, "__coterie_allow__"):
+            return cast("Rule", marked.__coterie_allow__)
+    return None
 
 
 def _check_class(cls: type[Any]) -> None:

@@ -20,6 +20,7 @@ runs the method.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 import math
 from collections import deque
@@ -31,7 +32,7 @@ import msgspec
 
 from ..background import Background, cancel_and_wait
 from ..codec import UNREADABLE
-from ..context import current
+from ..context import CURRENT, current
 from ..errors import (
     Conflict,
     CorruptData,
@@ -81,6 +82,14 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Record).decode
+
+
+def _scope() -> str:
+    """Return what keeps the idempotency keys of the calling principal apart from everybody else's."""
+    call = CURRENT.get(None)
+    if call is None or call.principal is None:
+        return ""
+    return f"for-{hashlib.sha256(msgspec.msgpack.encode(call.principal.identity)).hexdigest()[:32]}-"
 
 
 def is_retained(name: str, value: bytes) -> bool:
@@ -178,7 +187,7 @@ class ReplyLedger:
         """
         # The length of the key comes first, so that no stored key is the beginning of another one. Else a
         # watch of one would show others.
-        name = f"{method.target}/{len(check_key(key))}:{key}"
+        name = f"{method.target}/{_scope()}{len(check_key(key))}:{key}"
         stored = self._prefix + name
         digest = method.digest(arguments)
         while True:

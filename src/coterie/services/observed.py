@@ -53,7 +53,13 @@ class ObservedBinding(ServiceBinding):
 
 
 class ObservedDispatcher(Dispatcher):
-    """Reports each call that this node answers (`serve`), wherever it comes from."""
+    """Authorizes and reports each call that this node answers (`serve`), wherever it comes from."""
+
+    def _authorize(self, method: MethodSpec, arguments: tuple[Any, ...], here: Call) -> None:
+        def by_name() -> dict[str, Any]:
+            return {each.name: value for each, value in zip(method.parameters, arguments, strict=True)}
+
+        self._operations.authorize("call", method.target, "", by_name, here)
 
     async def run(
         self,
@@ -66,6 +72,7 @@ class ObservedDispatcher(Dispatcher):
     ) -> Any:
         CURRENT.set(here)  # An operation notes the current call.
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
+            self._authorize(hosted.spec, arguments, here)
             operation.result = result = await super().run(hosted, arguments, here, finish, limited=limited)
         return result
 
@@ -79,6 +86,7 @@ class ObservedDispatcher(Dispatcher):
         until: float | None,
     ) -> AsyncGenerator[Any, None]:
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
+            self._authorize(hosted.spec, arguments, here)
             items = super().iterate(hosted, arguments, here, finish, until=until)
             async with aclosing(items):
                 async for item in items:

@@ -10,6 +10,7 @@ from ..ports.guarantees import Durability
 from ..runtime.declarations import Declarations, checked_function, checked_name
 
 if TYPE_CHECKING:
+    from ..runtime.rules import Who
     from .maps import StrongMap
     from .transactions import Transaction, Transactional
     from .two_phase import Database
@@ -29,12 +30,22 @@ class StateDeclarations(Declarations):
         """The strong maps, by name."""
         return self.declared(state.StrongMap)
 
-    def map(self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
+    def map(
+        self,
+        name: str,
+        tp: type[V],
+        *,
+        durability: Durability = Durability.NONE,
+        read: Who | None = None,
+        write: Who | None = None,
+    ) -> StrongMap[V]:
         """Declare a strong map of values of type `tp`.
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
-        on an engine that gives less.
+        on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
         """
+        self.restrict("read", name, read)
+        self.restrict("write", name, write)
         return self.declare("map", state.StrongMap(checked_name("a map", name), tp, durability=durability))
 
     @property

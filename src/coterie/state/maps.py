@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import aclosing
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
@@ -114,6 +114,8 @@ class StrongMap(Generic[V]):
         # A put is so quick that each function call shows. So what most of them do not need is left out here.
         binding = self._binding()
         stored = binding.prefix + key if type(key) is str and key else self.locate(key)[1]
+        if binding.operations.authorizer is not None:
+            binding.operations.authorize("write", self.name, key)
         checked = value if type(value) is self._plain else self._validate(value)
         try:
             written = self._encode(checked)
@@ -143,7 +145,7 @@ class StrongMap(Generic[V]):
 
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
         """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
-        binding, stored = self.locate(key)
+        binding, stored = self.locate(key, "write")
         commit = Commit((), (stored,), () if expect is None else (Check(stored, expect),))
         try:
             await commit_step(binding.store, commit, fence, f"delete {self.name}/{key}")
@@ -172,9 +174,10 @@ class StrongMap(Generic[V]):
         other effect. Raises `Conflict` when it loses every race of many, `Fenced` as `put` does, and
         whatever `fn` raises.
         """
+        _, stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
         step = await current_step(f"update {self.name}/{key}")
         if step is not None and step.result is not None:
-            return self.decode(Entry(self.locate(key)[1], step.result, step.version))
+            return self.decode(Entry(stored, step.result, step.version))
 
         def change(entry: Entry | None) -> V:
             return fn(default if entry is None else self.decode(entry))
@@ -193,7 +196,7 @@ class StrongMap(Generic[V]):
         self, key: str, change: Callable[[Entry | None], V], step: Step | None, fence: Fencing | None
     ) -> tuple[V, int]:
         """Replace an entry by `change(entry)`, atomically; return the new value and its version."""
-        binding, stored = self.locate(key)
+        binding, stored = self.locate(key, "write")
         if step is not None:
             fence = all_of((fence, step.owner))
         async for _ in Attempts(binding.entropy):
@@ -220,7 +223,7 @@ class StrongMap(Generic[V]):
         Entries that are there throughout the scan are all seen, each once. Those written or deleted
         meanwhile may or may not be.
         """
-        binding = self._binding()
+        binding, _ = self.locate_prefix(prefix)
         left = limit
         after = ""
         observed = binding.operations.observed("scan")
@@ -245,7 +248,7 @@ class StrongMap(Generic[V]):
         `initial=False` leaves those out. No key's newest state is missed. Endless: leave the loop, or close
         the generator, to stop.
         """
-        binding = self._binding()
+        binding, _ = self.locate_prefix(prefix)
         known: dict[str, int] = {}
         first = True
         async with aclosing(binding.store.watch(binding.prefix + prefix)) as batches:
@@ -285,18 +288,24 @@ class StrongMap(Generic[V]):
 
     # Transactions use these as well.
 
-    def locate(self, key: str) -> tuple[MapBinding, str]:
-        """Return where the running node keeps this map, and the key in the store that stands for `key`."""
+    def locate(self, key: str, action: Literal["read", "write"] = "read") -> tuple[MapBinding, str]:
+        """Return where the running node keeps this map, and the key in the store that stands for `key`.
+
+        Raises `PermissionDenied` if the map's rule forbids the `action`.
+        """
         # The store refuses an empty key too, but it would get this one with the prefix of the map.
         given: object = key
         if not isinstance(given, str) or not given:
             raise InvalidArgument(f"a key of the map {self.name!r} must be a non-empty str, not {key!r}")
         binding = self._binding()
+        if binding.operations.authorizer is not None:
+            binding.operations.authorize(action, self.name, key)
         return binding, binding.prefix + key
 
     def locate_prefix(self, prefix: str) -> tuple[MapBinding, str]:
         """Return the same for the keys that start with `prefix`, which may be empty."""
         binding = self._binding()
+        binding.operations.authorize("read", self.name, "", lambda: {"prefix": prefix})
         return binding, binding.prefix + prefix
 
     def encode(self, value: V, former: Entry | None = None) -> bytes:

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Awaitable, Callable, Mapping, Set
 from functools import partial
 from itertools import pairwise
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -114,7 +114,7 @@ class Transaction:
     async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
     async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. The commit fails if it changes before then."""
-        stored = self._stored(mapping, key)
+        stored = self._stored(mapping, key, "read")
         if stored in self._puts:
             return mapping.codec.decode(self._puts[stored])
         if stored in self._deletes:
@@ -171,7 +171,7 @@ class Transaction:
         Of an entry that was read, also before the transaction, the fields are kept that only a later version
         of the program knows.
         """
-        stored = self._stored(mapping, key)
+        stored = self._stored(mapping, key, "write")
         former = None if stored in self._deletes else self._reads.get(stored)
         self._puts[stored] = mapping.encode(value, former)
         if stored not in self._deletes and mapping.has_unknown_fields(stored):
@@ -180,7 +180,7 @@ class Transaction:
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` at the commit, if there is one."""
-        stored = self._stored(mapping, key)
+        stored = self._stored(mapping, key, "write")
         self._puts.pop(stored, None)
         self._unread.pop(stored, None)
         self._deletes.add(stored)
@@ -247,8 +247,8 @@ class Transaction:
                 hint="await all that uses `txn` before the function returns",
             )
 
-    def _stored(self, mapping: StrongMap[Any], key: str) -> str:
-        binding, stored = mapping.locate(key)
+    def _stored(self, mapping: StrongMap[Any], key: str, action: Literal["read", "write"]) -> str:
+        binding, stored = mapping.locate(key, action)
         self._check(mapping, binding)
         return stored
 

@@ -12,6 +12,7 @@ from ..runtime.declarations import Declarations
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from ..runtime.rules import Who
     from ..state import StrongMap, Transaction
     from .formats import Format
     from .subscription import Subscription
@@ -53,6 +54,8 @@ class TopicDeclarations(Declarations):
         retention_s: float = 7 * 86400.0,
         at: str = "",
         format: Format | None = None,  # noqa: A002
+        publish: Who | None = None,
+        subscribe: Who | None = None,
     ) -> Topic[E]:
         """Declare a topic of events of type `tp`, which are kept for `retention_s`.
 
@@ -62,8 +65,9 @@ class TopicDeclarations(Declarations):
         With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
         `nats://host:4222/shop.clicks`. Then its owner decides on partitions and retention, and events are
         JSON unless `format` says otherwise.
+
+        `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
         """
-        subscribe = partial(self.declare, "subscription")
         partitions = partitions or (1 if at else 16)
         topic = topics.Topic(
             name,
@@ -71,10 +75,12 @@ class TopicDeclarations(Declarations):
             key=key,
             partitions=partitions,
             retention_s=retention_s,
-            subscribe=subscribe,
+            subscribe=partial(self.declare, "subscription"),
             at=at,
             format=format,
         )
+        self.restrict("publish", name, publish)
+        self.restrict("subscribe", name, subscribe)
         return self.declare("topic", topic)
 
     def view(

@@ -16,7 +16,7 @@ from ..ports import Log, Store
 from ..ports.external import ExternalTopic
 from ..ports.log import ExpiringLog, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
-from ..runtime import Retention, Runtime
+from ..runtime import Operations, Retention, Runtime
 from ..state.fencing import commit_fenced, commit_step
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .events import with_header
@@ -64,6 +64,7 @@ class Publisher:
         self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
         self.sender: Publisher = self
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
+        self.operations: Operations = runtime.operations
         self._runtime = runtime
         self._topic = topic
         self._keys = keys

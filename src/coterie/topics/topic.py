@@ -110,7 +110,7 @@ class Topic(Generic[E]):
     ) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
         publisher = self.binding().sender
-        put, partition = publisher.stage(self.outgoing(event, key, headers), after_s)
+        put, partition = publisher.stage(self._authorized(self.outgoing(event, key, headers)), after_s)
         return put, partial(publisher.wake, partition)
 
     async def publish(
@@ -137,12 +137,27 @@ class Topic(Generic[E]):
             outgoing = self.outgoing(event, key, headers)
         except Pending:
             outgoing = await when_ready(self.outgoing, event, key, headers)
-        await self.binding().sender.publish(outgoing, id, after_s)
+        publisher = self.binding()
+        if publisher.operations.authorizer is not None:
+            self._authorized(outgoing)
+        await publisher.sender.publish(outgoing, id, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
         await self.format.prepare()
-        await self.binding().sender.publish_many(map(self.outgoing, events))
+        publisher, records = self.binding(), map(self.outgoing, events)
+        if publisher.operations.authorizer is not None:
+            records = map(self._authorized, records)
+        await publisher.sender.publish_many(records)
+
+    def _authorized(self, record: Record) -> Record:
+        self.binding().operations.authorize("publish", self._ruled_as, record.key)
+        return record
+
+    @property
+    def _ruled_as(self) -> str:
+        """The topic whose rules apply: dead letters hold the same events as their topic."""
+        return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
@@ -197,6 +212,7 @@ class Topic(Generic[E]):
         Events with the same key come in order. It logs a warning for events that it cannot decode or that
         retention has deleted, and continues with the next.
         """
+        self.binding().operations.authorize("subscribe", self._ruled_as)
         async with aclosing(self.binding().tail.events(checked_start(start, self))) as events:
             async for event in events:
                 yield event

@@ -10,6 +10,7 @@ from ..runtime.declarations import Declarations
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
+    from ..runtime.rules import Who
     from .queries import Query
     from .queues import Queue
     from .signals import Signal
@@ -46,6 +47,8 @@ class WorkflowDeclarations(Declarations):
         patches: tuple[str, ...] = (),
         encrypt: EncryptionKeys | None = None,
         queue: Queue | None = None,
+        allow: Who | None = None,
+        manage: Who | None = None,
     ) -> Callable[[Callable[P, Coro[R]]], Workflow[P, R]]: ...
     def workflow(
         self,
@@ -56,6 +59,8 @@ class WorkflowDeclarations(Declarations):
         patches: tuple[str, ...] = (),
         encrypt: EncryptionKeys | None = None,
         queue: Queue | None = None,
+        allow: Who | None = None,
+        manage: Who | None = None,
     ) -> Any:
         """Declare an `async def` function as a workflow: its runs continue even if their node dies.
 
@@ -67,14 +72,17 @@ class WorkflowDeclarations(Declarations):
 
         With `encrypt`, arguments, results, signals and answers to queries are stored encrypted. `queue` is
         the default queue of its runs.
+
+        `allow` says who may start a run. The run belongs to that principal, and its steps act for it.
+        `manage` says who else may see, signal or cancel it.
         """
 
         def declare(function: Any) -> Workflow[..., Any]:
             called = name or getattr(function, "__name__", "")
-            return self.declare(
-                "workflow",
-                workflows.Workflow(called, function, version, patches, encrypt=encrypt, queue=queue),
-            )
+            workflow = workflows.Workflow(called, function, version, patches, encrypt=encrypt, queue=queue)
+            self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
+            self.restrict("manage", workflow.name, manage)
+            return self.declare("workflow", workflow)
 
         return declare if function is None else declare(function)
 

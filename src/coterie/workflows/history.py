@@ -204,6 +204,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         key=head.key,
         priority=head.priority,
         attributes=head.attributes,
+        principal=head.principal,
         error=f"the steps of {path} were not copied to the end: cancel this run, and fork again",
     )
     try:

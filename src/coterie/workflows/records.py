@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ..codec import record_decoder
+from ..context import Principal
 from ..errors import InvalidArgument, Outcome
 from ..ports.wire import Failure
 from ..runtime import Record
@@ -133,6 +134,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Those of the workflow when the run began."""
     attributes: Mapping[str, str] = {}
     """What it can be found by."""
+    principal: Principal | None = None
+    """Who started it, unless that was the app itself."""
     due: float = 0.0
     """When it continues, while it is due."""
     ready: bool = False

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..codec import UNENCODABLE
-from ..context import CURRENT, Call
+from ..context import CURRENT, Call, Metadata
 from ..errors import (
     Cancelled,
     Conflict,
@@ -286,7 +286,8 @@ class Run(OwnedRun, Player):
             own = Record(name, b"", self._detail(call, number, began))
         until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         execution = StepExecution(self, key, key.removesuffix(UNDO), own)
-        CURRENT.set(Call(node.name, node.bindings, until, execution=execution))
+        metadata = None if self.head.principal is None else Metadata(principal=self.head.principal)
+        CURRENT.set(Call(node.name, node.bindings, until, metadata, execution=execution))
         working: Any = function(*isolated(call.arguments))
         if not asyncio.iscoroutine(working):
             raise Stuck(f"the step {call.name!r} is not an `async def` function")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from ..background import backoff_s, wait_at_most
-from ..context import current
+from ..context import CURRENT, Principal, current
 from ..errors import (
     Cancelled,
     Conflict,
@@ -20,6 +20,7 @@ from ..errors import (
     LeaseLost,
     NotFound,
     Overloaded,
+    PermissionDenied,
     TooLarge,
     Unavailable,
 )
@@ -28,7 +29,7 @@ from ..ports import Clock, Entropy, Store
 from ..ports.store import ABSENT, Change, Check, Commit, Put, version_of
 from ..ports.wire import to_failure
 from ..resilience.stepping import within
-from ..runtime import Attempts, Retention, Runtime, Step, ask
+from ..runtime import Attempts, Operations, Retention, Runtime, Step, ask
 from .keys import Keys, joined
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
@@ -82,6 +83,7 @@ class Runs:
         self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
         self.errors: Errors = cast("Any", runtime.app).errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
+        self.operations: Operations = runtime.operations
         self._runtime = runtime
         self._watches = 0
         """How many callers wait for the end of a run by a watch."""
@@ -142,6 +144,7 @@ class Runs:
             priority=options.priority,
             queued=queue is not None and due <= now,
             attributes=options.attributes,
+            principal=_caller(),
         )
 
     async def _start_last(
@@ -155,6 +158,8 @@ class Runs:
             if entry is not None:
                 with suppress(NotFound):
                     before, version = await self.find(path_of(workflow.name, entry.value.decode()))
+            if before is not None and not _same(before.principal, _caller()):
+                before = None
             if before is None or before.began or before.status is not Status.DUE or before.cause is not None:
                 before, version = None, ABSENT
             id_ = f"{name}/{self.entropy.identifier()}" if before is None else before.id
@@ -180,7 +185,12 @@ class Runs:
     async def _is_there(self, path: str, digest: bytes) -> bool:
         """Return whether there is a run; raise `KeyReused` if it has other arguments."""
         with suppress(NotFound):
-            if self.payloads(path).is_mark((await self.read(path)).digest, digest):
+            head, who = await self.read(path), _caller()
+            if who is not None and not _same(head.principal, who):
+                raise KeyReused(
+                    f"the id of the run {path} is taken", hint="put the user or tenant into the id"
+                )
+            if self.payloads(path).is_mark(head.digest, digest):
                 return True
             raise KeyReused(
                 f"the run {path} was started with other arguments",
@@ -206,6 +216,20 @@ class Runs:
     def nodes(self) -> list[Member]:
         """The nodes of the cluster, without those that only call."""
         return [each for each in self._membership.members if each.address]
+
+    async def check_access(self, workflow: str, path: str) -> None:
+        """Raise `NotFound`, as for a run that does not exist, unless the caller owns it or may manage it."""
+        if (who := _caller()) is None:
+            return
+        head = await self.read(path)
+        if _same(head.principal, who):
+            return
+        tenant = "" if head.principal is None else head.principal.tenant
+        if ("manage", workflow) in self._runtime.app.rules and tenant in {"", who.tenant}:
+            with suppress(PermissionDenied):
+                self.operations.authorize("manage", workflow, head.id)
+                return
+        raise _no_run(path)
 
     async def read(self, path: str) -> Head:
         """Return the state of a run; raise `NotFound` if there is none."""
@@ -418,6 +442,15 @@ class Runs:
             with suppress(CoterieError):
                 return await ask(self._runtime.channels[node.address], WAKE, bool, timeout_s=1.0)
         return False
+
+
+def _caller() -> Principal | None:
+    call = CURRENT.get(None)
+    return None if call is None else call.principal
+
+
+def _same(one: Principal | None, other: Principal | None) -> bool:
+    return (one and one.identity) == (other and other.identity)
 
 
 def _no_run(path: str) -> NotFound:

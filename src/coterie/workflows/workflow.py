@@ -51,13 +51,18 @@ class Handle(Generic[R]):
     def __repr__(self) -> str:
         return f"<run {self.path}>"
 
+    async def _runs(self) -> Runs:
+        runs = self.workflow.runs()
+        await runs.check_access(self.workflow.name, self.path)
+        return runs
+
     async def result(self) -> R:
         """Wait for the run to end, and return its result.
 
         Raises the error that the run failed with, `Cancelled`, `Parked` if it needs a person, or `NotFound`.
         If the caller is cancelled or its deadline passes, the run continues.
         """
-        runs = self.workflow.runs()
+        runs = await self._runs()
         head = await runs.wait(self.path)
         if head.status is Status.DONE:
             # The run may be one of another version.
@@ -74,7 +79,7 @@ class Handle(Generic[R]):
         progress is interrupted, and its writes through handles are refused. Raises `Conflict` if the run has
         reached its pivot.
         """
-        await _acting(self.workflow.runs().cancel(self.path))
+        await _acting((await self._runs()).cancel(self.path))
 
     async def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled.
@@ -82,11 +87,11 @@ class Handle(Generic[R]):
         Works after a pivot, and if no node knows the workflow. `result()` then raises `Cancelled`. Children
         of the run keep running.
         """
-        await _acting(terminate(self.workflow.runs(), self.path))
+        await _acting(terminate(await self._runs(), self.path))
 
     async def resume(self) -> None:
         """Continue a parked run from the step where it stopped. Does nothing to other runs."""
-        await _acting(self.workflow.runs().resume(self.path))
+        await _acting((await self._runs()).resume(self.path))
 
     async def signal(self, signal: Signal[A], value: A) -> None:
         """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later.
@@ -95,14 +100,14 @@ class Handle(Generic[R]):
         idempotent call or an event handler sends a signal exactly once. If other code sends it again after an
         error with an unknown outcome, the run may receive it twice.
         """
-        runs, encoded = self.workflow.runs(), signal.encode(value)
+        runs, encoded = await self._runs(), signal.encode(value)
         step = await current_step(f"signal {signal.name} to {self.path}")
         if step is None or step.result is None:
             await _acting(runs.signal(self.path, signal.name, encoded, step))
 
     async def query(self, query: Query[A]) -> A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
-        shown = await self.workflow.runs().query(self.path, query.name)
+        shown = await (await self._runs()).query(self.path, query.name)
         return None if shown is None else query.codec.decode(shown)
 
     async def follow(self, query: Query[A]) -> AsyncIterator[A]:
@@ -110,19 +115,19 @@ class Handle(Generic[R]):
 
         If changes follow each other quickly, you may see only the last one.
         """
-        async for shown in self.workflow.runs().follow(self.path, query.name):
+        async for shown in (await self._runs()).follow(self.path, query.name):
             yield query.codec.decode(shown)
 
     async def retry(self) -> None:
         """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
-        await _acting(self.workflow.runs().retry(self.path))
+        await _acting((await self._runs()).retry(self.path))
 
     async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
         """Start a new run that reuses this run's results before `step`, which is a name or a number.
 
         The new run never undoes the steps that it reuses.
         """
-        runs = self.workflow.runs()
+        runs = await self._runs()
         id = id or runs.entropy.identifier()  # noqa: A001
         await _acting(fork(runs, self.path, step, id))
         return Handle(self.workflow, id)
@@ -264,6 +269,7 @@ class Workflow(Generic[P, R]):
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
         given = self._bind(args, kwargs)
+        runs.operations.authorize("start", self.name, id_, lambda: self._defaults | given)
         if not id_ and here.execution is not None:
             id_ = self.id_here(here.execution)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
@@ -384,7 +390,7 @@ class Workflow(Generic[P, R]):
 
     def _codec_of_arguments(self) -> Codec[Any]:
         """Return how arguments are stored: by their names."""
-        checked_function("a workflow", self._function)
+        checked_function("a workflow", self._function, allows=True)
         hints, fields = get_type_hints(self._function, include_extras=True), []
         for name, parameter in self._signature.parameters.items():
             plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}

@@ -1,0 +1,1 @@
+"""Security. A program loads only the modules that it uses."""

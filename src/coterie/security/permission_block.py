@@ -1,0 +1,150 @@
+"""Enforces an app's rules on a node, writes the audit log, and witnesses what others write to it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Iterable
+
+import msgspec
+
+from ..background import Background, wait_at_most
+from ..context import Principal
+from ..errors import Outcome, Unavailable
+from ..runtime import Block, Runtime
+from ..telemetry import Counter, Family, gauge
+from .audit import START, AuditEvent, AuditLog, Checkpoint
+from .permissions import Permissions
+
+__all__ = ["PermissionBlock", "describe"]
+
+_log = logging.getLogger("coterie.audit")
+
+_MAX_PENDING = 10_000
+_MAX_DENIALS = 1000
+"""How many different denials are recorded in a minute. Further ones are only counted."""
+_LINK_EVENTS = 64
+_OTHERS = ("others", "various", "", "too many different denials to record each")
+
+
+class PermissionBlock(Block):
+    """Runs only for an app that has rules, or whose gateway authenticates its callers."""
+
+    name = "permissions"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.permissions: Permissions = Permissions(runtime.app, self)
+        self.audit: AuditLog = AuditLog(runtime)
+        runtime.bindings[Permissions] = self.permissions
+        runtime.operations.authorizer = self.permissions.authorize
+        self._pending: list[AuditEvent] = []
+        self._repeats: dict[tuple[str, str, str, str], int] = {}
+        """How often each denial of this minute was repeated after it was recorded."""
+        self._seen: Checkpoint | None = None
+        self._tampered = False
+        self._wake = asyncio.Event()
+        self._syncing = asyncio.Lock()
+        self._denials = Counter("coterie_denials_total", "Denied operations and credentials.", ("action",))
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+
+    def used(self, who: Principal | None, action: str, target: str, key: str = "") -> None:
+        """Record an audited operation, or refuse it: a flood must not push it out of the log."""
+        if len(self._pending) >= _MAX_PENDING:
+            raise Unavailable(
+                f"{target} is audited, and the audit log cannot keep up",
+                hint="try again later",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        self._pending.append(self.audit.event(describe(who), action, target, key))
+        self._wake.set()
+
+    def denied(self, who: Principal, action: str, target: str, reason: str) -> None:
+        """Record a denial. Its repeats within a minute become one further event."""
+        self._denials.add((action,))
+        denial = (describe(who), action, target, reason)
+        if denial in self._repeats:
+            self._repeats[denial] += 1
+        elif max(len(self._repeats), len(self._pending)) >= _MAX_DENIALS:
+            self._repeats[_OTHERS] = self._repeats.get(_OTHERS, 0) + 1
+        else:
+            self._repeats[denial] = 0
+            self._pending.append(self.audit.event(*denial, allowed=False))
+
+    async def open(self) -> None:
+        self._background.run("writing the audit log", self._keep_syncing)
+        self._background.run("counting denials", self._keep_counting)
+
+    async def prepare(self) -> None:
+        """Record a fingerprint of the rules and grants, so that the log shows when they change."""
+        app = self.runtime.app
+        rules = sorted((*key, str(rule), bool(rule.when), rule.audit) for key, rule in app.rules.items())
+        roles = sorted([*map(str, role.expanded())] for role in self.permissions.roles.values())
+        grants = sorted((grant.role.name, sorted(grant.patterns)) for grant in app.grants)
+        self.used(
+            None, "load", "rules", hashlib.sha256(repr((rules, roles, grants)).encode()).hexdigest()[:16]
+        )
+
+    async def sync(self) -> None:
+        """Write the pending events. On a node, also witness the new links."""
+        async with self._syncing:
+            await self._witness()
+            while events := self._pending[:_LINK_EVENTS]:
+                await self.audit.write(events)
+                del self._pending[: len(events)]
+                await self._witness()
+
+    async def _witness(self) -> None:
+        """Copy new links to this node's log, and raise the alarm unless they continue what it has seen."""
+        if not self.runtime.node:
+            return
+        head = await self.audit.head()
+        seen = self._seen = self._seen or head
+        while seen != head:
+            found = await self.audit.get(seen.number + 1) if seen.number < head.number else None
+            if found is None or found[1].previous != seen.digest:
+                _log.error("the audit log was tampered with: it does not continue from %s", seen)
+                self._pending.append(self.audit.event("unknown", "tamper", "audit", str(seen), allowed=False))
+                self._tampered, self._seen = True, head
+                return
+            seen = self._seen = found[0]
+            _log.info("%s %s", seen, msgspec.json.encode(found[1].events).decode())
+
+    async def _keep_syncing(self) -> None:
+        while True:
+            self._wake.clear()
+            await self.sync()
+            await wait_at_most(self._wake, 1.0)
+
+    async def _keep_counting(self) -> None:
+        while True:
+            await asyncio.sleep(60)
+            if len(self._pending) < _MAX_DENIALS:
+                self._record_repeats()
+
+    def _record_repeats(self) -> None:
+        repeats, self._repeats = self._repeats, {}
+        self._pending += [self.audit.event(*each, allowed=False, count=n) for each, n in repeats.items() if n]
+
+    async def leave(self) -> None:
+        self._record_repeats()
+        await self.sync()
+
+    async def close(self) -> None:
+        await self._background.stop()
+
+    def collect(self) -> Iterable[Family]:
+        yield self._denials.family()
+        yield gauge("coterie_audit_pending", "Audit events that wait for the engine.", len(self._pending))
+        yield gauge("coterie_audit_links", "The length of the audit log.", (self._seen or START).number)
+        yield gauge(
+            "coterie_audit_tampered", "Whether this node saw the audit log rewritten.", self._tampered
+        )
+
+
+def describe(who: Principal | None) -> str:
+    """Return a principal as the audit log names it."""
+    if who is None:
+        return "app"
+    return f"{who} of {who.tenant}" if who.tenant else str(who)

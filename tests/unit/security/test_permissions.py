@@ -1,0 +1,234 @@
+"""Rules on each kind of declaration, on real nodes; and a mutant for each safeguard."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+from mutation import mutate
+
+from coterie import (
+    ANYONE,
+    MEMBERS,
+    App,
+    KeyReused,
+    NotFound,
+    Outcome,
+    PermissionDenied,
+    Principal,
+    Role,
+    Topic,
+    Transaction,
+    acting_as,
+    allow,
+    idempotency_key,
+    idempotent,
+    principal,
+    step,
+)
+from coterie.errors import InvalidConfiguration
+from coterie.node import connect
+from coterie.security.permissions import Permissions
+from coterie.services import binding, ledger
+from coterie.services.observed import ObservedDispatcher
+from coterie.testing import Cluster
+from coterie.workflows.run import Run
+from coterie.workflows.runs import Runs
+
+app = App("bank")
+CLERK = app.grant(Role("clerk", "books:use"), to=["user:*@bank.example"])
+BOSS = app.grant(Role("boss", CLERK), to=["group:board"])
+ADA, BOB = Principal("user", "ada@bank.example"), Principal("user", "bob@bank.example")
+EVE, CHIEF = Principal("user", "eve@bank.example.evil"), Principal("user", "chief", groups=("board",))
+hidden = app.map("hidden", int, read="books:use")
+fixed = app.map("fixed", int, write="books:use")
+own = app.map("own", int, read=allow(ANYONE, when=lambda q: q.key == q.who.name))
+news = app.topic("news", int, partitions=1, publish=CLERK, subscribe=CLERK)
+
+
+class Base:
+    @allow(BOSS)
+    async def close(self) -> None: ...
+
+
+@app.service(allow=CLERK)
+class Bank(Base):
+    async def close(self) -> None: ...
+
+    @idempotent
+    async def who(self) -> str:
+        return await bank.inner()
+
+    @allow(MEMBERS)
+    async def inner(self) -> str:
+        return principal().name
+
+    async def count(self) -> AsyncIterator[int]:
+        yield 1
+
+    @allow(ANYONE, when=lambda q: 100 / q.arguments["amount"] >= 1)
+    async def pay(self, amount: int) -> None: ...
+
+
+bank = app.client(Bank)
+
+
+async def ask() -> str:
+    return await bank.who()
+
+
+@app.workflow(manage=BOSS)
+@allow(CLERK)
+async def report() -> str:
+    return await step(ask)
+
+
+@app.transactional
+async def within(txn: Transaction, method: str, *arguments: Any) -> None:
+    if reading := getattr(txn, method)(*arguments):
+        await reading
+
+
+async def first(items: Any) -> None:
+    await anext(items)
+    await items.aclose()
+
+
+OPERATIONS = [
+    bank.who,
+    lambda: first(bank.count()),
+    lambda: hidden.get("k"),
+    lambda: hidden.get_item("k"),
+    lambda: hidden.update("k", abs, default=1),
+    lambda: first(hidden.scan()),
+    lambda: first(hidden.watch()),
+    lambda: fixed.put("k", 1),
+    lambda: fixed.update("k", abs, default=1),
+    lambda: fixed.delete("k"),
+    lambda: within("get", hidden, "k"),
+    lambda: within("scan", hidden),
+    lambda: within("put", fixed, "k", 1),
+    lambda: within("delete", fixed, "k"),
+    lambda: within("publish", news, 1),
+    lambda: news.publish(1),
+    lambda: news.publish_many([1]),
+    lambda: first(news.read(start="earliest")),
+    lambda: news.dead_letters.publish(1),
+    lambda: first(news.dead_letters.read(start="earliest")),
+    report,
+]
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    async with Cluster(app, nodes=1, lease_s=30) as running:
+        yield running
+
+
+async def test_every_operation_obeys_its_rule(cluster: Cluster) -> None:
+    for operation in OPERATIONS:
+        with acting_as(EVE), pytest.raises(PermissionDenied, match=r"user:eve.* may not"):
+            await operation()
+        for who in (ADA, CHIEF, None):
+            with acting_as(who):
+                await operation()
+
+
+async def test_the_principal_travels_and_has_its_own_idempotency_keys(cluster: Cluster) -> None:
+    ports = msgspec.structs.replace(cluster.nodes[0].runtime.ports, wire=cluster.network.wire("caller"))
+    async with connect(app, ports=ports):
+        for who in (ADA, BOB):
+            with acting_as(who), idempotency_key("same"):
+                assert await bank.who() == who.name
+        with acting_as(EVE), idempotency_key("same"), pytest.raises(PermissionDenied) as denied:
+            await bank.who()
+        assert denied.value.outcome is Outcome.NOT_APPLIED
+
+
+async def test_conditions_and_overridden_methods(cluster: Cluster) -> None:
+    with acting_as(ADA):
+        await bank.pay(100)
+        await own.get(ADA.name)
+        with pytest.raises(PermissionDenied):
+            await bank.pay(101)
+        with pytest.raises(PermissionDenied):
+            await bank.pay(0)  # The condition raises.
+        with pytest.raises(PermissionDenied):
+            await first(own.scan(ADA.name))  # The prefix also covers longer names.
+        with pytest.raises(PermissionDenied):
+            await bank.close()
+
+
+async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
+    ada = Principal("user", ADA.name, "north")
+    with acting_as(ada):
+        assert await report.run(id="r") == await report.run(id="r") == ADA.name
+        debounced = await report.start(id="d", debounce_s=600)
+    handle = report.handle("r")
+    for other in (Principal("user", BOB.name, "north"), Principal("user", ADA.name, "south", ("board",))):
+        with acting_as(other):
+            assert (await report.start(id="d", debounce_s=600)).id != debounced.id
+            with pytest.raises(KeyReused):
+                await report.start(id="r")
+            for use in (handle.result, handle.cancel, handle.terminate, handle.retry, handle.resume):
+                with pytest.raises(NotFound):
+                    await use()
+    with acting_as(Principal("user", "chief", "north", ("board",))):
+        assert await handle.result() == ADA.name
+
+
+async def test_strangers_are_denied_by_default(cluster: Cluster) -> None:
+    permissions = cluster.nodes[0].runtime.bindings[Permissions]
+    permissions.check(CHIEF, "call", "Bank.close")
+    for target in ("Bank.inner", "Other.method", "Bank.close"):
+        with pytest.raises(PermissionDenied):
+            permissions.check(Principal("service", ADA.name, roles=("members", "clerk")), "call", target)
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda app: app.map("m", int, read="book:use"), "did you mean 'books:use'"),
+        (lambda app: app.map("m", int, read="clerk"), "has a colon"),
+        (lambda app: app.grant(Role("clerk")), "two roles"),
+        (lambda app: app.grant(BOSS, to=["*"]), "matches nobody"),
+        (lambda app: app.grant(MEMBERS, to=["user:*"]), "cannot be granted"),
+        (lambda app: allow(BOSS)(report), "directly above"),
+        (lambda app: allow(CLERK)(Base.close), "one @allow"),
+        (lambda app: app.transactional(Base.close), "no effect"),
+    ],
+)
+def test_a_wrong_rule_is_never_ignored(declare: Any, message: str) -> None:
+    other = App("other")
+    other.grant(CLERK)
+    with pytest.raises(InvalidConfiguration, match=message):
+        Permissions(declare(other) and other)
+
+
+EVERY, RUNS = test_every_operation_obeys_its_rule, test_a_run_belongs_to_who_started_it
+TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
+
+
+@pytest.mark.parametrize(
+    ("test", "function", "old", "new"),
+    [
+        (EVERY, ObservedDispatcher._authorize, '"call"', '"view"'),
+        (EVERY, Transaction.delete, '"write"', '"read"'),
+        (EVERY, Topic._authorized, "self._ruled_as", "self.name"),
+        (TRAVELS, binding._outgoing, "metadata.principal", "None"),
+        (TRAVELS, ledger._scope, "call.principal.identity", "0"),
+        (RUNS, Runs.check_access, 'tenant in {"", who.tenant}', "True"),
+        (RUNS, Runs._is_there, "who is not None", "False"),
+        (RUNS, Run._attempt, "principal=self.head.principal", ""),
+        (test_conditions_and_overridden_methods, Permissions._meets, "return False", "return True"),
+    ],
+)
+async def test_a_broken_safeguard_is_noticed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *, test: Any, function: Any, old: str, new: str
+) -> None:
+    monkeypatch.setattr(function, "__code__", function.__code__)
+    mutate(function, old, new)
+    with pytest.raises((AssertionError, pytest.fail.Exception)):
+        await test(cluster)
