@@ -45,6 +45,9 @@ _COMMANDS = {
     "sim": ("sim", "Try a program in many universes of faults."),
     "verify": ("verify", "Hold a real engine under faults against its promises."),
     "lab": ("lab", "Run clusters of real engines on this machine."),
+    "key": ("key", "Make a cluster key, with which nodes on several hosts connect by mutual TLS."),
+    "ca": ("ca", "Issue, revoke and roll the certificates of hosts."),
+    "join": ("join", "Get a certificate for this host, with a join token."),
     "config": ("config", "Show each setting and where it came from."),
     "policies": ("policies", "Show under which policy each method is called."),
 }

@@ -25,6 +25,7 @@ from .program import program_error
 __all__ = [
     "SOURCE_VARIABLE",
     "Command",
+    "F",
     "Group",
     "ListGroup",
     "as_json",
@@ -64,8 +65,12 @@ _ENGINE = (
     click.option(
         "--cluster-key", metavar="KEY", help="The secret that the nodes share (better: COTERIE_CLUSTER_KEY)."
     ),
+    click.option("--certificates", metavar="DIR", help="This host's certificate, key and trusted roots."),
+    click.option("--tls", metavar="auto|always|mesh", help="Which connections between nodes use TLS."),
+    click.option("--tls-peers", metavar="PATTERNS", help="Further identities to accept in certificates."),
 )
 _NODE = (
+    click.option("--ca", metavar="FILE", help="The CA's file, if this node issues certificates."),
     click.option("--listen", metavar="HOST:PORT", help="Where other nodes reach this one; or unix:/path."),
     click.option("--http", metavar="HOST:PORT|off", help="Where the HTTP gateway listens."),
     click.option(
@@ -197,17 +202,20 @@ def read_json(text: str, what: str, hint: str) -> str:
     return text
 
 
-def seconds(_: click.Context, __: click.Parameter, text: str) -> float:
+def seconds(_: click.Context, __: click.Parameter, text: str, most: str = "24h") -> float:
     """Return the seconds that an option such as 60s, 5m or 1h stands for, as a callback of click."""
-    units = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-    number = text.rstrip("smh")
+    if not 1.0 <= _parse_time(text) <= _parse_time(most):
+        raise click.BadParameter(f"{text!r} is no time from 1s to {most}; write it as 60s, 5m or 1h")
+    return _parse_time(text)
+
+
+def _parse_time(text: str) -> float:
+    units = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+    number = text.rstrip("smhd")
     try:
-        found_s = float(number) * units[text[len(number) :] or "s"]
+        return float(number) * units[text[len(number) :] or "s"]
     except (KeyError, ValueError):
-        found_s = 0.0
-    if not 1.0 <= found_s <= 86400.0:
-        raise click.BadParameter(f"{text!r} is no time from 1s to 24h; write it as 60s, 5m or 1h")
-    return found_s
+        return 0.0
 
 
 @asynccontextmanager

@@ -75,8 +75,11 @@ def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
         blocks = {} if status.facts is None else status.facts.blocks
         for name, facts in blocks.items():
             if name not in _IN_TABLE:
-                told = ", ".join(f"{fact.replace('_', ' ')} {value}" for fact, value in facts.items())
+                plain = {fact: value for fact, value in facts.items() if fact != "warning"}
+                told = ", ".join(f"{fact.replace('_', ' ')} {value}" for fact, value in plain.items())
                 yield f"{name} on {status.member.name}: {told}"
+                if "warning" in facts:
+                    yield f"warning: {name} on {status.member.name}: {facts['warning']}"
 
 
 def _suspicion(status: NodeStatus, statuses: Sequence[NodeStatus]) -> tuple[str, str]:

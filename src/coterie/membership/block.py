@@ -82,6 +82,7 @@ class MembershipBlock(Block):
                 host=socket.gethostname(),
                 zone=runtime.config.zone,
                 weight=runtime.config.weight,
+                identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
             )
         )
 

@@ -45,6 +45,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     zone: str = ""
     weight: float = 1.0
+    identity: str = ""
+    """The name in its certificate, which callers expect at its address; empty if it has none."""
 
 
 class EventKind(enum.StrEnum):

@@ -6,9 +6,10 @@ This is the only place that turns a URL into an engine. `coterie.engines` says w
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..engines import engines_that_outlive, find_engine, load
 from ..errors import InvalidConfiguration, Unsupported
@@ -35,9 +36,13 @@ from .blocks import BLOCKS
 from .moved import serve_moved
 from .moved_log import serve_moved_log
 
+if TYPE_CHECKING:
+    from ..ports.tls import Credentials
+
 __all__ = [
     "Opened",
     "check_guarantees",
+    "open_credentials",
     "open_databases",
     "open_engine",
     "open_engines",
@@ -53,12 +58,37 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
     return await opener(url, clock=clock, entropy=entropy)
 
 
-async def open_wire(config: NodeConfig, *, entropy: Entropy) -> Wire:
+def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Entropy) -> Credentials | None:
+    """Return what the wire needs for mutual TLS: the host's certificate, or else one from the cluster key."""
+    if config.wire or config.tls == "mesh":
+        return None
+    directory = config.certificate_directory(app)
+    if config.certificates or config.ca or config.tls_peers or (directory / "tls.crt").exists():
+        from ..security.pki.credentials import FileCredentials
+
+        return FileCredentials(directory.absolute(), config.tls_peers.replace(",", " ").split(), clock=clock)
+    if config.cluster_key:
+        from ..security.pki.credentials import KeyCredentials
+
+        name = config.name or socket.gethostname()
+        return KeyCredentials(config.cluster_key, app, name, clock=clock, entropy=entropy)
+    if config.tls == "always":
+        raise InvalidConfiguration(
+            "tls=always needs a cluster key or certificates", hint="run `coterie key` or `coterie ca init`"
+        )
+    return None
+
+
+async def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials | None = None) -> Wire:
     """Open what carries the calls between nodes: sockets, or the servers that `config.wire` names."""
     if not config.wire:
         from ..engines.tcp import TcpWire, WireConfig
 
-        return TcpWire(entropy=entropy, config=WireConfig(cluster_key=config.cluster_key))
+        only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
+        key, mesh = "" if only_tls else config.cluster_key, config.tls == "mesh"
+        return TcpWire(
+            entropy=entropy, config=WireConfig(cluster_key=key, credentials=credentials, mesh=mesh)
+        )
     engine = find_engine(config.wire)
     opener: OpenWire = load(engine, engine.open_wire)
     return await opener(config.wire, entropy=entropy)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 
+import msgspec
+
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
-from .engines import check_guarantees, open_databases, open_ports, open_topics, open_wire
+from .engines import check_guarantees, open_credentials, open_databases, open_ports, open_topics, open_wire
 
 __all__ = ["open_runtime"]
 
@@ -35,10 +37,11 @@ async def open_runtime(
             from ..engines.system import SystemClock, SystemEntropy
 
             clock, entropy = SystemClock(), SystemEntropy()
-            wire = await open_wire(config, entropy=entropy)
+            credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
+            wire = await open_wire(config, entropy=entropy, credentials=credentials)
             stack.push_async_callback(wire.close)
             ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
-        blocks = tuple(blocks)
+        blocks = (*_tls_blocks(ports), *blocks)
         if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
             from ..security.permission_block import PermissionBlock
 
@@ -58,3 +61,16 @@ async def open_runtime(
         stack.push_async_callback(runtime.close)
         await runtime.open()
         yield runtime
+
+
+def _tls_blocks(ports: Ports) -> tuple[type[Block], ...]:
+    """Return the block that looks after the credentials, if there are any. It opens before all others."""
+    if ports.credentials is None:
+        return ()
+    if ports.credentials.from_key:
+        from .tls import TlsBlock
+
+        return (TlsBlock,)
+    from .certificates import CertificateBlock
+
+    return (CertificateBlock,)

@@ -45,7 +45,15 @@ class NodeConfig:
     data: str = ".coterie"
     """The directory of the embedded engine's files, as seen from where the node is started."""
     cluster_key: str = field(default="", repr=False)
-    """A secret that all nodes share; needed to listen beyond loopback without TLS."""
+    """A secret that all nodes share, from `coterie key`. Between hosts it gives them mutual TLS."""
+    certificates: str = ""
+    """The directory with the host's certificate, key and roots; by default `<data>/<app>.tls`, if present."""
+    ca: str = ""
+    """The CA's file, on nodes that issue certificates; by default `<data>/<app>.ca`, if present."""
+    tls: str = "auto"
+    """`auto`; `always` for TLS on loopback too; `mesh` for none, if proxies encrypt the traffic already."""
+    tls_peers: str = ""
+    """Further identities to accept in certificates: patterns with `*`, separated by commas."""
     http_token: str = field(default="", repr=False)
     """A bearer token that HTTP clients must send; needed to listen beyond loopback."""
     lease_s: float = 0.0
@@ -73,6 +81,7 @@ class NodeConfig:
         for name in ("listen", "http"):
             _check_address(name, getattr(self, name), off=name == "http")
         self._check_urls()
+        self._check_tls()
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:
             raise InvalidConfiguration(
                 f"a node's name must have at most 64 printable characters, no space and no slash, "
@@ -103,6 +112,15 @@ class NodeConfig:
         if self.cluster_key and len(self.cluster_key) < 16:
             raise InvalidConfiguration("cluster_key must have at least 16 characters")
 
+    def _check_tls(self) -> None:
+        if self.tls not in {"auto", "always", "mesh"}:
+            raise InvalidConfiguration(f"tls must be auto, always or mesh, not {self.tls!r}")
+        if (self.wire or self.tls == "mesh") and (self.certificates or self.ca or self.tls == "always"):
+            raise InvalidConfiguration(
+                "certificates, ca and tls=always have no effect together with wire or tls=mesh",
+                hint="remove one side; calls over NATS are encrypted with a natss:// URL",
+            )
+
     def _check_urls(self) -> None:
         for name in ("engine", "store", "log"):
             url = getattr(self, name)
@@ -121,6 +139,14 @@ class NodeConfig:
     def engine_url(self, app: str) -> str:
         """Return the URL of the engine, with the default filled in for the app of that name."""
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
+
+    def certificate_directory(self, app: str) -> Path:
+        """Return where the host's certificate is, or would be."""
+        return Path(self.certificates or Path(self.data, f"{app}.tls"))
+
+    def ca_file(self, app: str) -> Path:
+        """Return where the CA's file is, or would be."""
+        return Path(self.ca or Path(self.data, f"{app}.ca"))
 
     @property
     def wire_address(self) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -20,6 +20,9 @@ from .config import NodeConfig
 from .control import Control
 from .declarations import Declarations
 from .operations import Observer, Operations
+
+if TYPE_CHECKING:
+    from ..ports.tls import Credentials
 
 __all__ = ["Ports", "Runtime"]
 
@@ -38,6 +41,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     log: Log | None
     wire: Wire
     engines: tuple[Engine, ...]
+    credentials: Credentials | None = None
+    """What the wire uses for mutual TLS, if anything."""
 
 
 class Runtime:

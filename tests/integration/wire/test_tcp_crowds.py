@@ -65,6 +65,15 @@ async def test_a_flood_from_one_host_does_not_keep_others_out(wires: Wires) -> N
     assert await other.receive() == Pong()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only there all of 127.0.0.0/8 is this machine")
+async def test_silent_strangers_of_many_hosts_make_room_for_a_member(wires: Wires) -> None:
+    await wires.listen(max_connections=4, hello_timeout_s=600)
+    strangers = [await wires.stranger(local_addr=(f"127.0.0.{host}", 0)) for host in (2, 3, 3, 4)]
+    await eventually(lambda: len(wires.listener.connections) == 4)
+    assert await call(wires.channel()) == 1
+    assert [message.code for message in await strangers[1].rest()] == ["overloaded"]
+
+
 async def test_a_flood_does_not_fill_the_log(wires: Wires, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "coterie.wire")
     await wires.listen(max_connections=1)
@@ -73,8 +82,8 @@ async def test_a_flood_does_not_fill_the_log(wires: Wires, caplog: pytest.LogCap
         await (await wires.stranger()).rest()
     levels = [record.levelno for record in caplog.records if record.name == "coterie.wire"]
     assert len(levels) == 100
-    assert levels[:10] == [logging.WARNING] * 10
-    assert levels.count(logging.DEBUG) > 0
+    assert levels[0] == logging.WARNING
+    assert levels.count(logging.WARNING) == 1
     # One that is known is always worth a line.
     await known.send(b"\xc1")
     await known.rest()

@@ -9,7 +9,6 @@ import pytest
 from wire_tools import Wires, call, eventually, framed, packed
 
 from coterie.engines.common.calls import Goodbye, Refused, Reply, Request
-from coterie.engines.tcp._handshake import CallerHandshake
 from coterie.engines.tcp.messages import Ping, Pong, Reject, Welcome
 from coterie.errors import Outcome, Unavailable
 
@@ -91,7 +90,7 @@ async def test_a_drain_waits_for_the_proof_of_who_was_welcomed(
     """A caller may send requests behind its proof."""
     await wires.listen(cluster_key=KEY)
     raw, silent = await wires.stranger(), await wires.stranger()
-    handshake = CallerHandshake(KEY, b"n" * 16)
+    handshake = raw.handshake(KEY)
     await raw.send(handshake.hello())
     welcome = await raw.receive()
     assert isinstance(welcome, Welcome)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from wire_tools import Raw, Wires, call, eventually, packed
+from wire_tools import Raw, Wires, call, eventually, from_key, packed
 
 from coterie.engines.common.calls import Reply, Request
 from coterie.engines.tcp._handshake import CallerHandshake, ListenerHandshake
@@ -66,7 +67,7 @@ async def test_a_caller_that_skips_or_forges_the_proof(wires: Wires, proof: byte
 
 
 async def test_a_proof_cannot_be_replayed_or_reflected(wires: Wires) -> None:
-    await wires.listen(cluster_key=KEY)
+    await wires.listen(cluster_key=KEY, mesh=True)  # Even if the proof is not bound to the sockets.
     handshake = CallerHandshake(KEY, b"n" * 16)
     first = await wires.stranger()
     await first.send(handshake.hello())
@@ -85,10 +86,30 @@ async def test_a_proof_cannot_be_replayed_or_reflected(wires: Wires) -> None:
         assert isinstance(await raw.receive(), Reject)
 
 
+async def test_a_handshake_cannot_be_relayed(wires: Wires) -> None:
+    await wires.listen(cluster_key=KEY)
+    visitors: asyncio.Queue[Raw] = asyncio.Queue()
+    server = await asyncio.start_server(lambda *ends: visitors.put_nowait(Raw(*ends)), "127.0.0.1", 0)
+    wires.channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", cluster_key=KEY).datagram(ONE)
+    caller, living = await visitors.get(), await wires.stranger()
+    wires.raws.append(caller)
+    server.close()
+    for source, target in ((caller, living), (living, caller), (caller, living)):
+        await target.send(await source.receive())
+    await living.send(Request(1, "echo", None, ONE))
+    assert await living.receive() != Reply(1, ONE)
+
+
+async def test_the_key_works_on_a_unix_socket(wires: Wires) -> None:
+    with TemporaryDirectory() as directory:
+        await wires.listen(f"unix:{directory}/wire", cluster_key=KEY, credentials=from_key(KEY, "a"))
+        assert await call(wires.channel(cluster_key=KEY)) == 1
+
+
 async def test_the_key_and_the_first_call_may_come_together(wires: Wires) -> None:
     await wires.listen(cluster_key=KEY)
-    handshake = CallerHandshake(KEY, b"n" * 16)
     raw = await wires.stranger()
+    handshake = raw.handshake(KEY)
     await raw.send(handshake.hello())
     proof = handshake.receive(await raw.receive())  # type: ignore[arg-type]
     assert proof is not None

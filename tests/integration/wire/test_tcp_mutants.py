@@ -6,6 +6,8 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -15,7 +17,7 @@ import test_tcp_handshake as handshake
 import test_tcp_hostile as hostile
 import test_tcp_peers as peers
 import test_tcp_tls as tls
-from wire_tools import Wires, call, open_wires
+from wire_tools import Pki, Wires, call, open_wires
 
 from coterie.codec.frames import FrameSplitter
 from coterie.engines.common.answering import ServedCall
@@ -25,6 +27,7 @@ from coterie.engines.tcp.config import Address, WireConfig
 from coterie.engines.tcp.connection import TcpConnection
 from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
 from coterie.errors import CoterieError
+from coterie.security.pki.credentials import NodeCredentials
 
 CAUGHT = (AssertionError, pytest.fail.Exception, CoterieError, TimeoutError)
 
@@ -89,21 +92,54 @@ def takes_any_proof_of_a_caller() -> Replacements:
 @mutant(wrong_key)
 def proves_nothing() -> Replacements:
     """The proof does not depend on the key."""
-    return {(_handshake, "_prove"): lambda key, role, a, b: b"proof" if key else b""}
+    return {(_handshake, "_prove"): lambda key, role, a, b, ends: b"proof" if key else b""}
 
 
 @mutant(handshake.test_a_proof_cannot_be_replayed_or_reflected)
 def proofs_can_be_reflected() -> Replacements:
     """A proof is the same in both roles."""
     prove = _handshake._prove
-    return {(_handshake, "_prove"): lambda key, role, a, b: prove(key, "", a, b)}
+    return {(_handshake, "_prove"): lambda key, role, a, b, ends: prove(key, "", a, b, ends)}
 
 
 @mutant(handshake.test_a_proof_cannot_be_replayed_or_reflected)
 def proofs_can_be_replayed() -> Replacements:
     """A proof does not depend on the listener's nonce."""
     prove = _handshake._prove
-    return {(_handshake, "_prove"): lambda key, role, a, b: prove(key, role, a, b"")}
+    return {(_handshake, "_prove"): lambda key, role, a, b, ends: prove(key, role, a, b"", ends)}
+
+
+@mutant(handshake.test_a_handshake_cannot_be_relayed)
+def proofs_can_be_relayed() -> Replacements:
+    return {(TcpConnection, "ends"): lambda self, caller, listener: ""}
+
+
+def with_pki(test: Callable[..., Awaitable[None]], *arguments: Any) -> Test:
+    async def run(wires: Wires) -> None:
+        with TemporaryDirectory() as directory:
+            await test(wires, Pki(Path(directory)), *arguments)
+
+    return run
+
+
+@mutant(with_pki(tls.test_plain_callers_are_refused))
+def tls_is_optional() -> Replacements:
+    return {(WireConfig, "needs_tls"): lambda self, local: False}
+
+
+@mutant(with_pki(tls.test_a_resumed_session_is_checked_again))
+def leaves_expiry_to_openssl() -> Replacements:
+    return {(NodeCredentials, "out_of_date"): lambda self, certificate: ""}
+
+
+@mutant(with_pki(tls.test_a_denied_peer_loses_its_connection))
+def never_reviews_a_connection() -> Replacements:
+    return {(TcpConnection, "review"): lambda self: None}
+
+
+@mutant(with_pki(tls.test_a_member_cannot_answer_for_another))
+def expects_nobody_in_particular() -> Replacements:
+    return {(NodeCredentials, "registered_at"): always(lambda address: ())}
 
 
 @mutant(

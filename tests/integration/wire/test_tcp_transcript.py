@@ -55,7 +55,7 @@ class Fixed(SystemEntropy):
 
 @pytest.mark.parametrize("transcript", transcripts(), ids=lambda transcript: transcript.title)
 async def test_transcript(wires: Wires, transcript: Transcript) -> None:
-    await wires.listen(cluster_key=transcript.key, entropy=Fixed())
+    await wires.listen(cluster_key=transcript.key, mesh=True, entropy=Fixed())
     raw = await wires.stranger()
     for sender, group in groupby(transcript.lines, key=lambda line: line[0]):
         data = b"".join(content for _, content in group)

@@ -5,22 +5,24 @@ from __future__ import annotations
 import asyncio
 import ssl
 import subprocess
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
 import msgspec
 
 from coterie.codec.frames import PREFIX, FrameSplitter
-from coterie.engines.system import SystemEntropy
+from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.engines.tcp._handshake import CallerHandshake
 from coterie.engines.tcp.messages import Message, Welcome, decode, encode
 from coterie.ports.wire import Channel, Handlers, Request
+from coterie.security.pki.authority import Authority
+from coterie.security.pki.credentials import FileCredentials, KeyCredentials
 
-__all__ = ["Answers", "Certificates", "Raw", "Wires", "call", "eventually", "framed", "open_wires"]
+__all__ = ["Answers", "Pki", "Raw", "Wires", "call", "eventually", "framed", "open_wires"]
 
 packed = msgspec.msgpack.encode
 
@@ -62,6 +64,8 @@ class Answers:
                     await self.release.wait()
                     if request.target == "fail after":
                         raise ValueError(str(value))
+                case "who":
+                    value = request.identity
                 case "grow":
                     value = b"x" * value
                 case "fail":
@@ -116,7 +120,7 @@ class Raw:
     async def greeted(cls, address: str, *, key: str = "") -> Self:
         """Connect and go through the handshake."""
         raw = cls(*await asyncio.open_connection(*_host_port(address)))
-        handshake = CallerHandshake(key, b"n" * 16)
+        handshake = raw.handshake(key)
         await raw.send(handshake.hello())
         welcome = await raw.receive()
         assert isinstance(welcome, Welcome)
@@ -124,6 +128,11 @@ class Raw:
         if proof is not None:
             await raw.send(proof)
         return raw
+
+    def handshake(self, key: str) -> CallerHandshake:
+        """Return the caller's side of a handshake on this connection."""
+        ends = ("{}:{}".format(*self.writer.get_extra_info(end)) for end in ("sockname", "peername"))
+        return CallerHandshake(key, b"n" * 16, " ".join(ends))
 
     async def send(self, *messages: Message | bytes) -> None:
         await self.write(b"".join(map(framed, messages)))
@@ -223,52 +232,44 @@ async def open_wires() -> AsyncIterator[Wires]:
     await eventually(lambda: not asyncio.all_tasks() - before - {asyncio.current_task()})
 
 
-@dataclass(frozen=True)
-class Certificates:
-    """An authority and what it signed, made by the openssl command."""
+class WrongClock(SystemClock):
+    offset_s = 0.0
 
-    directory: Path
-
-    @classmethod
-    def make(cls, directory: Path, authority: str = "ca") -> Certificates:
-        made = cls(directory)
-        made._openssl(
-            *("req", "-x509", "-nodes", "-subj", f"/CN={authority}", *_NEW_KEY, *made._out("ca")),
-            *("-addext", "keyUsage=critical,keyCertSign,cRLSign"),  # Which Python 3.13 demands.
-        )
-        for name in ("node", "other"):
-            made._openssl(
-                *("req", "-x509", "-nodes", "-subj", f"/CN={name}", *_NEW_KEY, *made._out(name)),
-                *("-CA", "ca.crt", "-CAkey", "ca.key"),
-                *(
-                    "-addext",
-                    "subjectAltName=DNS:localhost,IP:127.0.0.1"
-                    if name == "node"
-                    else "subjectAltName=DNS:other",
-                ),
-                *("-addext", "basicConstraints=critical,CA:FALSE"),
-            )
-        return made
-
-    def _openssl(self, *arguments: str) -> None:
-        subprocess.run(["openssl", *arguments], cwd=self.directory, check=True, capture_output=True)
-
-    def _out(self, name: str) -> tuple[str, ...]:
-        return ("-keyout", f"{name}.key", "-out", f"{name}.crt", "-days", "2")
-
-    def server(self, name: str = "node", *, mutual: bool = False) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(self.directory / f"{name}.crt", self.directory / f"{name}.key")
-        if mutual:
-            context.load_verify_locations(self.directory / "ca.crt")
-            context.verify_mode = ssl.CERT_REQUIRED
-        return context
-
-    def client(self, name: str | None = None) -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=str(self.directory / "ca.crt"))
-        if name is not None:
-            context.load_cert_chain(self.directory / f"{name}.crt", self.directory / f"{name}.key")
-        return context
+    def time(self) -> float:
+        return time.time() + self.offset_s
 
 
-_NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1")
+class Pki:
+    """A CA, and the files of its hosts."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.authority = Authority.create(time.time() - 30 * 86400, SystemEntropy())
+
+    def host(self, name: str, *, age_s: float = 0, app: str = "shop", peers: Any = ()) -> FileCredentials:
+        self.authority.issue_files(self.directory / name, app, name, time.time() - age_s, SystemEntropy())
+        return FileCredentials(self.directory / name, peers, clock=WrongClock())
+
+
+def from_key(key: str, name: str) -> KeyCredentials:
+    return KeyCredentials(key, "shop", name, clock=SystemClock(), entropy=SystemEntropy())
+
+
+def foreign_pki(directory: Path, names: dict[str, str]) -> None:
+    """Have the openssl command make a root, an intermediate, and a folder of SPIRE's files for each name."""
+
+    def make(name: str, issuer: str, *extensions: str) -> bytes:
+        command = f"openssl req -x509 -nodes -subj /CN={name} -keyout {name}.key -out {name}.crt -days 2"
+        command += " -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
+        command += f" -CA {issuer}.crt -CAkey {issuer}.key" if issuer else ""
+        command += "".join(f" -addext {extension}" for extension in extensions)
+        subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
+        return (directory / f"{name}.crt").read_bytes()
+
+    root, middle = make("root", "", "keyUsage=keyCertSign"), make("middle", "root", "keyUsage=keyCertSign")
+    for name, identity in names.items():
+        leaf = make(name, "middle", f"subjectAltName={identity}", "basicConstraints=critical,CA:FALSE")
+        (directory / name).mkdir()
+        (directory / name / "svid.pem").write_bytes(leaf + middle)
+        (directory / name / "svid_bundle.pem").write_bytes(root)
+        (directory / f"{name}.key").rename(directory / name / "svid_key.pem")

@@ -14,7 +14,7 @@ from coterie.node import NodeConfig, resolve
 from coterie.runtime.config import OPTIONS
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
-CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key"}
+CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificates", "tls", "tls_peers"}
 TAKES = {
     "run": set(OPTIONS),
     "config": set(OPTIONS),
@@ -66,15 +66,17 @@ def test_the_sample_program_is_right() -> None:
     assert isinstance(names["config"], NodeConfig)
 
 
-def test_each_setting_can_be_given_in_each_place(tmp_path: Path) -> None:
+@pytest.mark.parametrize("without", [("wire",), ("certificates", "ca", "tls")])  # They exclude each other.
+def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "log": "sqlite:///c.db",
-        "wire": "nats://d:4222",
+        "wire": "nats://d:4222", "certificates": "c", "ca": "c.ca", "tls": "always", "tls_peers": "*",
         "listen": "127.0.0.1:1", "http": "off", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
         "zone": "east", "weight": 2.0,
     }  # fmt: skip
     assert set(values) == set(OPTIONS)
+    values = {name: value for name, value in values.items() if name not in without}
     assert not any(getattr(NodeConfig(), name) == value for name, value in values.items())
     environ = {OPTIONS[name].environment: str(value) for name, value in values.items()}
     lines = [f"{name} = {value!r}" for name, value in values.items()]

@@ -271,7 +271,8 @@ class CallListener(Generic[C]):
     def forget(self, connection: C) -> None:
         """Let go of a connection that is lost."""
         self.connections.pop(connection, None)
-        self.check_idle()
+        if self.draining:
+            self.check_idle()
 
     def check_idle(self) -> None:
         """Let a drain end if no call is under way, or on its way."""

@@ -148,11 +148,16 @@ class CallChannel(Generic[C]):
         self._max_body_bytes = limits.max_body_bytes
         self._connection: C | None = None
         self._connecting: asyncio.Task[C] | None = None
+        self.replaced: dict[C, None] = {}
+        """Connections from before a rotation of certificates, which only finish their calls."""
 
     @property
     def pending(self) -> int:
         connection = self._connection
-        return 0 if connection is None else len(connection.pending) + len(connection.streams)
+        count = 0 if connection is None else len(connection.pending) + len(connection.streams)
+        if self.replaced:
+            count += sum(len(old.pending) + len(old.streams) for old in self.replaced)
+        return count
 
     async def request(
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None = None
@@ -234,7 +239,12 @@ class CallChannel(Generic[C]):
         if connection is not None and connection.open:
             if not connection.congested and len(body) <= self._max_body_bytes:
                 connection.send(Datagram(bytes(body)), len(body))
-        elif not self.closed and self._connecting is None:
+        else:
+            self.reconnect()
+
+    def reconnect(self) -> None:
+        """Open a new connection in the background. Calls use the old one, if any, until it is ready."""
+        if not self.closed and self._connecting is None:
             with suppress(Unavailable):
                 self._begin_to_connect()
 
@@ -245,8 +255,9 @@ class CallChannel(Generic[C]):
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.gather(self._connecting, return_exceptions=True)
-        if self._connection is not None and self._connection.open:
-            await self._disconnect(self._connection)
+        for connection in (self._connection, *self.replaced):
+            if connection is not None and connection.open:
+                await self._disconnect(connection)
 
     async def _connected(self, deadline: float) -> C:
         """Return a connection that takes calls.

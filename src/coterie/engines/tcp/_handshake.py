@@ -2,11 +2,12 @@
 
     caller                          listener
     Hello(magic, version, a)  --->
-                              <---  Welcome(version, b, HMAC(key, "listener" a b))
-    Proof(HMAC(key, "caller" a b)) --->                      only where there is a key
+                              <---  Welcome(version, b, HMAC(key, "listener" a b ends))
+    Proof(HMAC(key, "caller" a b ends)) --->                 only where there is a key
 
 Each side proves that it knows the key with an HMAC over both fresh nonces and its own role, so that no
-proof can be replayed or reflected (the pattern of SCRAM, RFC 5802, without its passwords).
+proof can be replayed or reflected (the pattern of SCRAM, RFC 5802, without its passwords). `ends` names both
+sockets of the connection, so a proof that a stranger relays over another connection is worthless.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ __all__ = ["CallerHandshake", "ListenerHandshake"]
 _NONCE_BYTES = 16
 
 
-def _prove(key: str, role: str, a: bytes, b: bytes) -> bytes:
-    return hmac.digest(key.encode(), role.encode() + a + b, hashlib.sha256)
+def _prove(key: str, role: str, a: bytes, b: bytes, ends: str) -> bytes:
+    return hmac.digest(key.encode(), role.encode() + a + b + ends.encode(), hashlib.sha256)
 
 
 def _check_nonce(nonce: bytes) -> None:
@@ -35,8 +36,9 @@ def _check_nonce(nonce: bytes) -> None:
 class CallerHandshake:
     """The caller's side. `nonce` is 16 fresh random bytes."""
 
-    def __init__(self, key: str, nonce: bytes) -> None:
+    def __init__(self, key: str, nonce: bytes, ends: str = "") -> None:
         self._key = key
+        self._ends = ends
         self._nonce = nonce
 
     def hello(self) -> Hello:
@@ -63,18 +65,21 @@ class CallerHandshake:
                     "the peer demands a cluster key", hint="set COTERIE_CLUSTER_KEY to the one of the cluster"
                 )
             return None
-        if not hmac.compare_digest(message.proof, _prove(self._key, "listener", self._nonce, message.nonce)):
+        expected = _prove(self._key, "listener", self._nonce, message.nonce, self._ends)
+        if not hmac.compare_digest(message.proof, expected):
             raise PermissionDenied(
-                "the peer does not know the cluster key", hint="is COTERIE_CLUSTER_KEY the same on all nodes?"
+                "the peer does not know the cluster key, or relays the connection",
+                hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a tunnel, set COTERIE_TLS=always",
             )
-        return Proof(_prove(self._key, "caller", self._nonce, message.nonce))
+        return Proof(_prove(self._key, "caller", self._nonce, message.nonce, self._ends))
 
 
 class ListenerHandshake:
     """The listener's side. Calls may be taken once it is `complete`."""
 
-    def __init__(self, key: str, nonce: bytes) -> None:
+    def __init__(self, key: str, nonce: bytes, ends: str = "") -> None:
         self._key = key
+        self._ends = ends
         self._nonce = nonce
         self._expected: bytes | None = None
         self.complete = False
@@ -97,5 +102,7 @@ class ListenerHandshake:
         if not self._key:
             self.complete = True
             return Welcome(VERSION, self._nonce, b"")
-        self._expected = _prove(self._key, "caller", message.nonce, self._nonce)
-        return Welcome(VERSION, self._nonce, _prove(self._key, "listener", message.nonce, self._nonce))
+        self._expected = _prove(self._key, "caller", message.nonce, self._nonce, self._ends)
+        return Welcome(
+            VERSION, self._nonce, _prove(self._key, "listener", message.nonce, self._nonce, self._ends)
+        )

@@ -8,11 +8,13 @@ from typing import Any
 
 from ...errors import Outcome, PermissionDenied, ProtocolError, Unavailable
 from ...ports.entropy import Entropy
+from ...ports.tls import Contexts
 from ..common.calling import CallChannel, Calling
 from ._handshake import CallerHandshake
 from .config import Address, WireConfig
-from .connection import TcpConnection, tls_error
-from .messages import Message
+from .connection import TcpConnection
+from .messages import Message, Reconnect
+from .tls import TlsStream
 
 __all__ = ["TcpChannel"]
 
@@ -20,13 +22,31 @@ __all__ = ["TcpChannel"]
 class CallingConnection(Calling, TcpConnection):
     """A connection to a listener."""
 
-    def __init__(self, config: WireConfig, nonce: bytes) -> None:
+    def __init__(self, channel: TcpChannel, config: WireConfig, nonce: bytes) -> None:
         TcpConnection.__init__(self, config)
         Calling.__init__(self)
-        self._handshake = CallerHandshake(config.cluster_key, nonce)
+        self._channel = channel
+        self._nonce = nonce
+        self._handshake: CallerHandshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self.tls = self._channel.start_tls(self)
+        if self.tls is None:
+            self._say_hello(self.limits.cluster_key)
+        else:
+            self.tls.receive(b"")
+
+    def before_greeting(self, data: bytes) -> bytes:
+        if self.tls is None:
+            return data
+        before, data = self.tls.peer, self.tls.receive(data)
+        if self.tls.peer is not before:
+            self._say_hello("")
+        return data
+
+    def _say_hello(self, key: str) -> None:
+        self._handshake = CallerHandshake(key, self._nonce, self.ends(caller="sockname", listener="peername"))
         self.send(self._handshake.hello())
 
     def greet(self, message: Message) -> None:
@@ -34,10 +54,29 @@ class CallingConnection(Calling, TcpConnection):
         if proof is not None:
             self.send(proof)
         self.established()
-        self.ready.set_result(None)
+        if not self.ready.done():  # The attempt to connect may just have been cancelled.
+            self.ready.set_result(None)
+
+    def received_other(self, message: Any) -> None:
+        if isinstance(message, Reconnect) and self.tls is not None:
+            self.rotate(outdated=True)
+        else:
+            super().received_other(message)
+
+    def rotate(self, *, outdated: bool) -> None:
+        if self in self._channel.replaced:
+            if not self.pending and not self.streams:
+                self.close(Unavailable("the connection was replaced"))
+        elif outdated and not self.draining:
+            self._channel.reconnect()
+
+    def lost(self, reason: Exception) -> None:
+        super().lost(reason)
+        self._channel.replaced.pop(self, None)
 
     def worth_a_warning(self) -> bool:
-        return not isinstance(self.reason, Unavailable)  # Nothing is wrong with a peer that drains.
+        # Nothing is wrong with a peer that drains, and one line is enough for a series of failures.
+        return not isinstance(self.reason, Unavailable) and self._channel.may_warn()
 
 
 class TcpChannel(CallChannel[CallingConnection]):
@@ -49,47 +88,70 @@ class TcpChannel(CallChannel[CallingConnection]):
         self._config = config
         self._entropy = entropy
         self._failures = 0
+        self._last_failure = ""
+        self._warned = False
         self._not_before = 0.0
+        self._credentials = config.credentials if config.needs_tls(local=self._where.loopback) else None
+        self._sessions: dict[Contexts, ssl.SSLSession | None] = {}
+        """The last TLS session, under the only contexts that can resume it."""
+
+    def start_tls(self, connection: CallingConnection) -> TlsStream | None:
+        """Return TLS for a new connection, if this address needs it."""
+        if self._credentials is None:
+            return None
+        session = self._sessions.pop(self._credentials.contexts(), None)
+        return TlsStream(self._credentials, connection.write, self.address, session)
+
+    def may_warn(self) -> bool:
+        """Return True once after each successful connection."""
+        warned, self._warned = self._warned, True
+        return not warned
 
     def _begin_to_connect(self) -> asyncio.Task[CallingConnection]:
         if self._time() < self._not_before:
             raise Unavailable(
-                f"{self.address} could not be reached, {self._failures} times in a row",
+                f"{self.address} could not be reached, {self._failures} times in a row: {self._last_failure}",
                 outcome=Outcome.NOT_APPLIED,
             )
         return super()._begin_to_connect()
 
     async def _connect(self) -> CallingConnection:
         try:
-            self._connection = connection = await self._open_connection()
+            connection = await self._open_connection()
         except (OSError, ProtocolError, PermissionDenied, Unavailable, TimeoutError) as error:
             self._failures += 1
             wait_s = min(self._config.longest_backoff_s, 0.01 * 2.0 ** min(self._failures, 20))
             self._not_before = self._time() + wait_s * self._entropy.random()
-            if isinstance(error, PermissionDenied):
+            self._last_failure = _reason(error)
+            # A peer with a bad certificate counts as unavailable, so that the call goes to another node.
+            if isinstance(error, PermissionDenied) and self._credentials is None:
                 raise
             raise Unavailable(
-                f"{self.address} cannot be reached: {_reason(error)}", outcome=Outcome.NOT_APPLIED
+                f"{self.address} cannot be reached: {self._last_failure}", outcome=Outcome.NOT_APPLIED
             ) from error
-        self._failures = 0
-        self._not_before = 0.0
+        self._failures, self._not_before, self._warned = 0, 0.0, False
+        if connection.tls is not None:
+            self._sessions = {connection.tls.contexts: connection.tls.ssl.session}
+        old, self._connection = self._connection, connection
+        if old is not None and old.open:
+            self.replaced[old] = None
+            old.review()
         return connection
 
     async def _open_connection(self) -> CallingConnection:
         config, where = self._config, self._where
+        if self._credentials is not None:
+            self._credentials.check(self._credentials.contexts().certificate)  # A TLS alert would say less.
 
         def protocol() -> CallingConnection:
-            return CallingConnection(config, self._entropy.secret(16))
+            return CallingConnection(self, config, self._entropy.secret(16))
 
         transport: Any
         async with asyncio.timeout(config.connect_timeout_s):
             if where.path:
                 transport, connection = await self._loop.create_unix_connection(protocol, where.path)
             else:
-                name = (config.server_hostname or where.host) if config.client_ssl else None
-                transport, connection = await self._loop.create_connection(
-                    protocol, where.host, where.port, ssl=config.client_ssl, server_hostname=name
-                )
+                transport, connection = await self._loop.create_connection(protocol, where.host, where.port)
             try:
                 await connection.ready
             except BaseException:
@@ -104,8 +166,6 @@ class TcpChannel(CallChannel[CallingConnection]):
 
 
 def _reason(error: Exception) -> str:
-    if isinstance(error, ssl.SSLError):
-        return f"TLS: {tls_error(error)}"
     if isinstance(error, TimeoutError):
         return "no answer in time"
     if isinstance(error, OSError):

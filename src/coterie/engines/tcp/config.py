@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
-import ssl
 from dataclasses import dataclass, field
 
 import msgspec
 
 from ...errors import InvalidConfiguration
+from ...ports.tls import Credentials
 from ..common.connection import CallLimits
 
 __all__ = ["Address", "WireConfig"]
@@ -22,11 +22,11 @@ class WireConfig(CallLimits):
     """Every bound that the wire keeps. Validated on construction."""
 
     cluster_key: str = field(default="", repr=False)
-    """A secret that all nodes share; peers prove to each other that they know it."""
-    server_ssl: ssl.SSLContext | None = None
-    client_ssl: ssl.SSLContext | None = None
-    server_hostname: str | None = None
-    """The name to expect in a server's certificate, if not the host of its address."""
+    """A secret that all nodes share. On a connection without TLS, peers prove that they know it."""
+    credentials: Credentials | None = None
+    """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
+    mesh: bool = False
+    """Whether proxies encrypt and authenticate the traffic, so that the key alone suffices between hosts."""
     max_connections: int = 1024
     """How many connections a listener has at most; more are refused."""
     max_handshakes: int = 128
@@ -55,10 +55,9 @@ class WireConfig(CallLimits):
         """The limit of a frame: a body, and room for what goes before it."""
         return self.max_body_bytes + 65_536
 
-    @property
-    def mutual_tls(self) -> bool:
-        """Whether a listener demands a certificate of its peers."""
-        return self.server_ssl is not None and self.server_ssl.verify_mode is ssl.CERT_REQUIRED
+    def needs_tls(self, *, local: bool) -> bool:
+        """Return whether a connection must use TLS. A `local` one is on loopback or a Unix socket."""
+        return self.credentials is not None and not (local and self.cluster_key)
 
 
 class Address(msgspec.Struct, frozen=True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 import sys
 from collections.abc import Iterator
 from itertools import chain, islice
@@ -19,8 +18,9 @@ from ..common.calls import printable, too_large
 from ..common.connection import Connection
 from .config import WireConfig
 from .messages import MAX_MESSAGES, Message, Ping, Pong, Reject, decode, encode
+from .tls import TlsStream
 
-__all__ = ["TcpConnection", "tls_error"]
+__all__ = ["TcpConnection"]
 
 _log = logging.getLogger("coterie.wire")
 _HELLO_BYTES = 4096
@@ -54,6 +54,7 @@ class TcpConnection(Connection, asyncio.Protocol):
         """Whether the handshake is complete."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
         """Done once the connection is lost."""
+        self.tls: TlsStream | None = None
         self._time = self.loop.time
         self._transport: asyncio.Transport | None = None
         self._descriptor = -1
@@ -82,6 +83,28 @@ class TcpConnection(Connection, asyncio.Protocol):
         """Return whether to log a warning if an error ends the connection."""
         return True
 
+    def before_greeting(self, data: bytes) -> bytes:
+        """Return the plaintext of bytes that arrive during the handshake. Raises a `CoterieError`."""
+        raise NotImplementedError
+
+    def rotate(self, *, outdated: bool) -> None:
+        """Do this end's part in replacing a TLS connection. `outdated`: this end has new credentials."""
+        raise NotImplementedError
+
+    def ends(self, caller: str, listener: str) -> str:
+        """Return the addresses that a proof of the key is bound to, given their names in `get_extra_info`."""
+        if self.limits.mesh or not self.limits.cluster_key or self._transport is None:
+            return ""
+        source, target = map(self._transport.get_extra_info, (caller, listener))
+        if isinstance(source, tuple) and isinstance(target, tuple):
+            return " ".join(f"{end[0].removeprefix('::ffff:')}:{end[1]}" for end in (source, target))
+        return str(target)
+
+    def write(self, data: bytes) -> None:
+        """Write bytes to the socket as they are, unless it is closing."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
     # What asyncio calls.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -97,6 +120,14 @@ class TcpConnection(Connection, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._heard = True
+        try:
+            if not self.greeted:
+                data = self.before_greeting(data)
+            elif self.tls is not None:
+                data = self.tls.receive(data)
+        except CoterieError as error:
+            self.abort(error)
+            return
         while self._messages is not None and self.reason is None and not self._paused:
             self._process()  # They have arrived earlier.
         self.arrived = self._time()
@@ -132,6 +163,10 @@ class TcpConnection(Connection, asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         return_to_children(self._descriptor)
+        if self.tls is not None:
+            self.tls.credentials.watchers.pop(self.review, None)
+            self.tls.close()
+            self.tls = None  # Frees OpenSSL's buffers without waiting for the garbage collector.
         self._transport = self._messages = None
         self._out.clear()
         self._writable.set()
@@ -211,12 +246,18 @@ class TcpConnection(Connection, asyncio.Protocol):
             else:
                 self.loop.call_soon(self.unsent, messages[0], error)
         else:
-            transport.write(PREFIX.pack(size) + frame)
+            if self.tls is None:
+                transport.write(PREFIX.pack(size) + frame)
+            else:
+                self.tls.send(PREFIX.pack(size) + frame)
 
     # The life of a connection
 
     def established(self) -> None:
         """Take frames of full size and look for signs of life from now on: the handshake is complete."""
+        if self.tls is not None:
+            self.tls.check(self._time())  # The peer may have been denied since its TLS handshake.
+            self.tls.credentials.watchers[self.review] = None
         self.greeted = True
         self._splitter.max_bytes = self.limits.max_frame_bytes
         if self._watchdog is not None:
@@ -234,6 +275,17 @@ class TcpConnection(Connection, asyncio.Protocol):
             self._pinged = True
             self.send(Ping())
         self._watchdog = self.loop.call_later(self.limits.keepalive_s, self._look)
+        self.review()
+
+    def review(self) -> None:
+        """Close a TLS connection whose peer is no longer trusted, and replace one that is outdated."""
+        if self.tls is not None and self.reason is None:
+            try:
+                self.tls.check(self._time())
+            except PermissionDenied as error:
+                self.abort(error)
+            else:
+                self.rotate(outdated=self.tls.outdated)
 
     def received_other(self, message: Any) -> None:
         if isinstance(message, Ping):
@@ -269,7 +321,7 @@ class TcpConnection(Connection, asyncio.Protocol):
         self.flush()
         if self._transport is not None:
             self._transport.close()
-            # With TLS, or a peer that reads little, that could take as long as the peer likes.
+            # With a peer that reads little, that could take as long as the peer likes.
             if self._closing is None:
                 self._closing = self.loop.call_later(_CLOSING_S, self._force)
 
@@ -282,8 +334,3 @@ class TcpConnection(Connection, asyncio.Protocol):
 
     def _on_stall(self) -> None:
         self.abort(ProtocolError(f"the peer read nothing for {self.limits.stall_s:g} s"))
-
-
-def tls_error(error: ssl.SSLError) -> str:
-    """Return what went wrong in a TLS handshake, in plain words."""
-    return getattr(error, "verify_message", "") or error.reason or str(error)

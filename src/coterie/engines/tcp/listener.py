@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import defaultdict
 from math import inf
 from pathlib import Path
 
-from ...errors import Outcome, Overloaded, Unavailable
+from ...errors import Outcome, Overloaded, PermissionDenied, Unavailable
 from ...forks import keep_from_children, return_to_children
 from ...ports.wire import Handlers
 from ..common.answering import Answering, CallListener
@@ -15,11 +16,13 @@ from ..common.steps import Steps
 from ._handshake import ListenerHandshake
 from .config import Address, WireConfig
 from .connection import TcpConnection
-from .messages import Message
+from .messages import Message, Reconnect
+from .tls import HANDSHAKE_RECORD, TlsStream
 
 __all__ = ["TcpListener"]
 
-_WARNINGS_A_SECOND = 10
+_REASONS_A_MINUTE = 20
+"""How many different reasons for failed handshakes are logged as warnings in a minute."""
 
 
 class AcceptedConnection(Answering, TcpConnection):
@@ -32,16 +35,46 @@ class AcceptedConnection(Answering, TcpConnection):
     def __init__(self, listener: TcpListener, nonce: bytes) -> None:
         TcpConnection.__init__(self, listener.config)
         Answering.__init__(self, listener)
-        self._handshake = ListenerHandshake(listener.config.cluster_key, nonce)
+        self._nonce = nonce
+        self._handshake: ListenerHandshake
+        self._silent = True
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # Not before: a connection whose TLS handshake fails is neither made nor lost.
         super().connection_made(transport)
         if self.listener.closed:
             self.listener.connections[self] = None
             self.close(Unavailable("the listener was closed", outcome=Outcome.NOT_APPLIED))
         elif (refusal := self.listener.admit(self)) is not None:
             self.abort(refusal)
+
+    def before_greeting(self, data: bytes) -> bytes:
+        if self._silent:
+            self._choose_handshake(tls=data[0] == HANDSHAKE_RECORD)
+            self._silent = False
+        return data if self.tls is None else self.tls.receive(data)
+
+    def _choose_handshake(self, *, tls: bool) -> None:
+        config = self.listener.config
+        if tls and config.credentials is not None:
+            self.tls = TlsStream(config.credentials, self.write)
+            self._handshake = ListenerHandshake("", self._nonce)
+        elif config.needs_tls(local=self._local):
+            raise PermissionDenied(
+                "this node demands mutual TLS: set COTERIE_CLUSTER_KEY, or get a certificate"
+            )
+        else:
+            ends = self.ends(caller="peername", listener="sockname")
+            self._handshake = ListenerHandshake(config.cluster_key, self._nonce, ends)
+
+    @property
+    def _local(self) -> bool:
+        if not self.host:
+            return self.listener.address.startswith("unix:")
+        return Address(self.host.removeprefix("::ffff:"), 0).loopback
+
+    def rotate(self, *, outdated: bool) -> None:
+        if outdated:
+            self.send(Reconnect())
 
     def greet(self, message: Message) -> None:
         if self.listener.drained and self.settled:
@@ -56,7 +89,9 @@ class AcceptedConnection(Answering, TcpConnection):
     def established(self) -> None:
         super().established()
         self.settled: bool = True
-        self.listener.handshakes[self.host].discard(self)
+        self.listener.end_handshake(self)
+        if self.tls is not None and self.tls.peer is not None:
+            self.identity = self.tls.peer.identity
         if self.listener.draining:
             self.say_goodbye()
 
@@ -66,7 +101,7 @@ class AcceptedConnection(Answering, TcpConnection):
 
     def worth_a_warning(self) -> bool:
         # A caller that comes after a drain is told so, which is nothing to worry about.
-        return self.greeted or (not self.listener.drained and self.listener.may_warn())
+        return self.greeted or (not self.listener.drained and self.listener.may_warn(str(self.reason)))
 
     # A caller that does not read its answers may not ask for more. The calling end does not do the same: two
     # ends that both wait for the other to read would wait for ever.
@@ -86,14 +121,14 @@ class TcpListener(CallListener[AcceptedConnection]):
     def __init__(self, config: WireConfig, handlers: Handlers, steps: Steps) -> None:
         super().__init__(handlers, steps)
         self.config = config
-        self.handshakes: defaultdict[str, set[AcceptedConnection]] = defaultdict(set)
-        """The connections that are in their handshake, by host."""
+        self.handshakes: defaultdict[str, dict[AcceptedConnection, None]] = defaultdict(dict)
+        """The connections that are in their handshake, by host, oldest first."""
         self.drained: bool = False
         """Whether a drain has ended: from then on new connections are refused."""
         self._address: Address | None = None
         self._server: asyncio.Server | None = None
         self._descriptors: list[int] = []
-        self._warnings = 0
+        self._warned: set[str] = set()
         self._warnings_since = -inf
 
     def serve(self, server: asyncio.Server, address: Address) -> None:
@@ -111,29 +146,43 @@ class TcpListener(CallListener[AcceptedConnection]):
         """Take a new connection; return why it must be refused, if it must."""
         known, handshakes = len(self.connections), self.handshakes[connection.host]
         self.connections[connection] = None
-        if known >= self.config.max_connections:
-            return Overloaded(f"the listener has {known} connections, the most it may")
         if len(handshakes) >= self.config.max_handshakes:
             return Overloaded(
                 f"{len(handshakes)} connections of your host are in their handshake, the most that may"
             )
-        handshakes.add(connection)
+        if known >= self.config.max_connections:
+            full = Overloaded(f"the listener has {known} connections, the most it may")
+            # Silent strangers must not keep members out: the host with the most handshakes loses its oldest.
+            most = max(self.handshakes.values(), key=len)
+            if len(most) <= len(handshakes):
+                return full
+            oldest = next(iter(most))
+            self.end_handshake(oldest)
+            oldest.abort(full)
+        handshakes[connection] = None
         return None
 
-    def forget(self, connection: AcceptedConnection) -> None:
-        super().forget(connection)
+    def end_handshake(self, connection: AcceptedConnection) -> None:
+        """Stop counting a connection against its host. Idempotent."""
         handshakes = self.handshakes[connection.host]
-        handshakes.discard(connection)
+        handshakes.pop(connection, None)
         if not handshakes:
             del self.handshakes[connection.host]
 
-    def may_warn(self) -> bool:
-        """Return whether to log a warning about a failed handshake: a flood of them must not fill the log."""
+    def forget(self, connection: AcceptedConnection) -> None:
+        super().forget(connection)
+        self.end_handshake(connection)
+
+    def may_warn(self, reason: str) -> bool:
+        """Return whether to log a warning about a failed handshake: once a minute for each reason."""
         now = asyncio.get_running_loop().time()
-        if now >= self._warnings_since + 1:
-            self._warnings, self._warnings_since = 0, now
-        self._warnings += 1
-        return self._warnings <= _WARNINGS_A_SECOND
+        if now >= self._warnings_since + 60:
+            self._warned, self._warnings_since = set(), now
+        kind = re.sub(r"\d+", "", reason)
+        if kind in self._warned or len(self._warned) >= _REASONS_A_MINUTE:
+            return False
+        self._warned.add(kind)
+        return True
 
     async def drain(self, timeout_s: float) -> int:
         try:

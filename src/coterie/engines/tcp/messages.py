@@ -31,6 +31,7 @@ __all__ = [
     "Ping",
     "Pong",
     "Proof",
+    "Reconnect",
     "Reject",
     "Welcome",
     "decode",
@@ -80,6 +81,10 @@ class Pong(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     """Yes."""
 
 
+class Reconnect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
+    """The listener has rotated its certificate or roots, and asks the caller to move to a new connection."""
+
+
 Message: TypeAlias = (
     Hello
     | Welcome
@@ -97,6 +102,7 @@ Message: TypeAlias = (
     | Ping
     | Pong
     | Goodbye
+    | Reconnect
 )
 
 encode: Callable[[Sequence[Message]], bytes] = msgspec.msgpack.Encoder().encode

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 from pathlib import Path
-from typing import Any
 
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.entropy import Entropy
@@ -34,8 +33,8 @@ class TcpWire:
             engine="tcp",
             scope=Scope.NETWORK,
             max_body_bytes=self._config.max_body_bytes,
-            encrypted=self._config.server_ssl is not None,
-            authenticated=bool(self._config.cluster_key) or self._config.mutual_tls,
+            encrypted=self._config.credentials is not None,
+            authenticated=bool(self._config.cluster_key) or self._config.credentials is not None,
         )
 
     @property
@@ -46,27 +45,21 @@ class TcpWire:
         where = Address.parse(address)
         if self._closed:
             raise Unavailable("this wire is closed", outcome=Outcome.NOT_APPLIED)
-        if not where.loopback and not self._guarantees.authenticated:
-            raise InvalidConfiguration(
-                f"listening at {address}, beyond this machine, needs a cluster key or mutual TLS",
-                hint="set COTERIE_CLUSTER_KEY to the same secret on all nodes, or listen at 127.0.0.1:0",
-            )
+        if not where.loopback:
+            self._require_protection(address)
         listener = TcpListener(self._config, handlers, self._steps)
 
         def protocol() -> AcceptedConnection:
             return AcceptedConnection(listener, self._entropy.secret(16))
 
-        tls: dict[str, Any] = {}
-        if self._config.server_ssl is not None:
-            tls = {"ssl": self._config.server_ssl, "ssl_handshake_timeout": self._config.hello_timeout_s}
         try:
             if where.path:
                 await self._remove_stale(where)
-                server = await self._loop.create_unix_server(protocol, where.path, start_serving=False, **tls)
+                server = await self._loop.create_unix_server(protocol, where.path, start_serving=False)
                 Path(where.path).chmod(0o600)  # Before anybody can connect.
                 await server.start_serving()
             else:
-                server = await self._loop.create_server(protocol, where.host, where.port, backlog=1024, **tls)
+                server = await self._loop.create_server(protocol, where.host, where.port, backlog=1024)
                 where = Address(where.host, server.sockets[0].getsockname()[1])
         except OSError as error:
             raise InvalidConfiguration(
@@ -75,6 +68,17 @@ class TcpWire:
         listener.serve(server, where)
         self._listeners.append(listener)
         return listener
+
+    def _require_protection(self, address: str) -> None:
+        config = self._config
+        if config.credentials is not None:
+            config.credentials.contexts()  # Fail now, and not when the first peer connects.
+        elif not (config.mesh and config.cluster_key):
+            raise InvalidConfiguration(
+                f"listening at {address}, beyond this machine, needs a cluster key or mutual TLS",
+                hint="run `coterie key` once and set COTERIE_CLUSTER_KEY to its output on all nodes, "
+                "or listen at 127.0.0.1:0",
+            )
 
     async def _remove_stale(self, where: Address) -> None:
         """Remove the socket that a dead process left behind; one that answers is in use."""

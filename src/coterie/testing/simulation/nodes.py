@@ -75,7 +75,8 @@ def _without_brokers(app: App) -> App:
 async def open_ports(engine: StandIn) -> AsyncGenerator[Ports, None]:
     """Open the ports of this host: its clocks, its entropy, TCP, and a client of the engine."""
     clock, entropy = SystemClock(), SystemEntropy()
-    wire = TcpWire(entropy=entropy, config=WireConfig(cluster_key=_CLUSTER_KEY))
+    # Without TLS: it would slow every universe down, and change nothing that a program can see.
+    wire = TcpWire(entropy=entropy, config=WireConfig(cluster_key=_CLUSTER_KEY, mesh=True))
     client = engine.open()
     try:
         yield Ports(

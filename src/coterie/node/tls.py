@@ -1,0 +1,32 @@
+"""Mutual TLS as a node runs it. Only a node with a cluster key or certificates loads this module."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from ..membership import MembershipBlock
+from ..runtime import Block, Runtime
+from ..security.pki.credentials import NodeCredentials
+
+__all__ = ["TlsBlock"]
+
+
+class TlsBlock(Block):
+    """Tells the wire which member to expect at an address. A node with a cluster key needs no more."""
+
+    name = "tls"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.credentials = cast("NodeCredentials", runtime.ports.credentials)
+        self.credentials.registered_at = self._registered_at
+
+    def _registered_at(self, address: str) -> list[str]:
+        members = self.runtime.block(MembershipBlock).members
+        return [member.identity for member in members if member.address == address and member.identity]
+
+    def status(self) -> Mapping[str, Any]:
+        if self.credentials.current is None:
+            return {}
+        return {"certificate": "from the cluster key, whose holders can take any name"}

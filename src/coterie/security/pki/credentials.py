@@ -1,0 +1,235 @@
+"""What a node presents and whom it accepts: certificates from files, or derived from the cluster key."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import ClassVar
+from urllib.parse import quote
+
+from ...errors import InvalidConfiguration, PermissionDenied
+from ...ports import Clock, Entropy
+from ...ports.tls import Certificate, Contexts
+
+__all__ = [
+    "CHAIN_FILE",
+    "DEFAULT_CLUSTER",
+    "KEY_FILE",
+    "ROOTS_FILE",
+    "FileCredentials",
+    "KeyCredentials",
+    "NodeCredentials",
+    "node_identity",
+    "utc",
+    "write_private",
+]
+
+DEFAULT_CLUSTER = "coterie"
+CHAIN_FILE, KEY_FILE, ROOTS_FILE = _OUR_FILES = "tls.crt", "tls.key", "ca.crt"  # As in a Kubernetes Secret.
+_SPIFFE_FILES = "svid.pem", "svid_key.pem", "svid_bundle.pem"
+_NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
+
+
+def node_identity(cluster: str, app: str, name: str) -> str:
+    """Return the SPIFFE ID of a node."""
+    return f"spiffe://{cluster}/app/{quote(app, safe='')}/node/{quote(name, safe='')}"
+
+
+def utc(seconds: float) -> str:
+    """Return a time, in seconds since 1970, for messages."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
+
+
+class NodeCredentials:
+    """Implements the port `Credentials`. `peers` are shell-style patterns of further identities to accept."""
+
+    from_key = False
+    verify_flags: ClassVar[int] = ssl.VERIFY_X509_PARTIAL_CHAIN
+
+    def __init__(self, identity: str, peers: Sequence[str], clock: Clock) -> None:
+        self.identity = identity
+        self.watchers: dict[Callable[[], None], None] = {}
+        self.denied: Collection[str] = ()
+        self.registered_at: Callable[[str], Collection[str]] = lambda address: ()
+        """Returns the identities of the members that are registered at an address."""
+        self.current: Contexts | None = None
+        """None until TLS is first used."""
+        self._clock = clock
+        same_app = _NODE.fullmatch(identity)
+        self._peers = (*peers, f"{same_app[1]}*") if same_app else peers
+
+    def contexts(self) -> Contexts:
+        if self.current is None:
+            self.current = self._load()
+        return self.current
+
+    def _load(self) -> Contexts:
+        raise NotImplementedError
+
+    def parse(self, der: bytes) -> Certificate:
+        from .certificates import parse_der
+
+        try:
+            return parse_der(der)
+        except ValueError as error:
+            raise PermissionDenied(f"the peer's certificate cannot be read: {error}") from error
+
+    def check(self, certificate: Certificate, address: str = "") -> None:
+        name = certificate.identity
+        if why := self.out_of_date(certificate):
+            raise PermissionDenied(why)
+        if name in self.denied:
+            raise PermissionDenied(f"{name} was revoked with `coterie ca deny`")
+        if name != self.identity and not any(fnmatchcase(name, pattern) for pattern in self._peers):
+            raise PermissionDenied(f"{name} is not among the tls_peers of {self.identity}")
+        if address and (expected := self.registered_at(address)) and name not in expected:
+            raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
+
+    def out_of_date(self, certificate: Certificate) -> str:
+        """Return why a certificate is not valid at this time; empty if it is."""
+        now = self._clock.time()
+        if now < certificate.not_before:
+            what = f"is not valid until {utc(certificate.not_before)}"
+        elif now > certificate.not_after:
+            what = f"expired at {utc(certificate.not_after)}"
+        else:
+            return ""
+        return f"the certificate of {certificate.identity} {what}, and the clock says {utc(now)}"
+
+    def notify(self) -> None:
+        """Have all open connections checked again."""
+        for watcher in tuple(self.watchers):
+            watcher()
+
+    def _build(self, chain: bytes, key: bytes, roots: bytes) -> Contexts:
+        from .certificates import parse_pem, roots_of
+
+        certificate, trusted = parse_pem(chain), roots_of(roots)
+        server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        server.num_tickets = 1
+        with _as_file(chain + b"\n" + key) as path:
+            for context in (server, client):
+                context.minimum_version = ssl.TLSVersion.TLSv1_3
+                context.check_hostname = False  # `check` compares identities: addresses prove nothing.
+                context.verify_mode = ssl.CERT_REQUIRED
+                context.verify_flags |= self.verify_flags
+                context.load_verify_locations(cadata=roots.decode("ascii", "ignore"))
+                context.load_cert_chain(path, password="")  # Without one, OpenSSL may ask on the terminal.
+        return Contexts(server, client, certificate, trusted)
+
+
+class KeyCredentials(NodeCredentials):
+    """A certificate that the node issues to itself, under a root that is derived from the cluster key."""
+
+    from_key = True
+
+    def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
+        super().__init__(node_identity(DEFAULT_CLUSTER, app, name), ("*",), clock)
+        self._cluster_key = cluster_key
+        self._entropy = entropy
+
+    def _load(self) -> Contexts:
+        from .certificates import Key, Root
+
+        root, key = Root.derive(self._cluster_key), Key(self._entropy.secret(32))
+        chain = root.issue(self.identity, key.public, root.not_before, root.not_after)
+        return self._build(chain, key.pem, root.pem)
+
+
+class FileCredentials(NodeCredentials):
+    """A chain, its key and the trusted roots, in a directory. Raises `InvalidConfiguration`."""
+
+    def __init__(self, directory: Path, peers: Sequence[str] = (), *, clock: Clock) -> None:
+        from .certificates import parse_pem
+
+        self.directory = directory
+        with self._explained():
+            self.chain, self._key, self.roots = self._read()
+            super().__init__(parse_pem(self.chain).identity, peers, clock)
+            if not self.out_of_date(self.contexts().certificate):  # An expired one may still be renewed.
+                _self_test(self.contexts())
+
+    def _load(self) -> Contexts:
+        return self._build(self.chain, self._key, self.roots)
+
+    def reload(self) -> None:
+        """Rotate if the files have changed. If they are unusable, raise and keep the old certificate."""
+        with self._explained():
+            files = self._read()
+            if files == (self.chain, self._key, self.roots):
+                return
+            new = self._build(*files)
+            if new.certificate.identity != self.identity:
+                raise ValueError(f"the new identity {new.certificate.identity} needs a restart")
+            if why := self.out_of_date(new.certificate):
+                raise ValueError(why)
+            _self_test(new)
+        self.current, (self.chain, self._key, self.roots) = new, files
+        self.notify()
+
+    def _read(self) -> tuple[bytes, ...]:
+        names = _SPIFFE_FILES if (self.directory / _SPIFFE_FILES[0]).exists() else _OUR_FILES
+        return tuple((self.directory / name).read_bytes() for name in names)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, ValueError) as error:
+            why = getattr(error, "verify_message", "") or str(error)
+            if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLCertVerificationError):
+                why = f"the key is encrypted, malformed, or not that of the certificate ({error.reason})"
+            raise InvalidConfiguration(
+                f"the certificates in {self.directory} cannot be used: {why}",
+                hint=f"it needs {', '.join(_OUR_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
+                "client and server authentication; `coterie join` and `coterie ca issue` write them",
+            ) from error
+
+
+def _self_test(contexts: Contexts) -> None:
+    """Raise `ssl.SSLError` unless a peer with the same roots would accept the certificate in both roles."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = contexts.client.wrap_bio(back, there), contexts.server.wrap_bio(there, back, True)
+    for end in (client, server, client, server):
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+
+
+@contextmanager
+def _as_file(content: bytes) -> Iterator[str]:
+    """Yield a path to `content`, since `ssl` loads keys only from files. On Linux it stays in memory."""
+    if hasattr(os, "memfd_create"):
+        descriptor = os.memfd_create("coterie-tls")
+        try:
+            os.write(descriptor, content)
+            yield f"/proc/self/fd/{descriptor}"
+        finally:
+            os.close(descriptor)
+    else:
+        from tempfile import NamedTemporaryFile
+
+        with NamedTemporaryFile(buffering=0) as file:
+            file.write(content)
+            yield file.name
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Replace a file atomically with one that only its owner can read."""
+    from tempfile import mkstemp
+
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    descriptor, name = mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(descriptor)
+        Path(name).replace(path)
+    finally:
+        Path(name).unlink(missing_ok=True)
