@@ -91,8 +91,7 @@ async def enrollment(app: App, config: NodeConfig) -> AsyncIterator[Enrollment]:
     from ..security.pki.enrollment import Enrollment
 
     async with connected(app, replace(config, tls="mesh", certificates="", ca="")) as connection:
-        ports = connection.runtime.ports
-        yield Enrollment(ports.store, app.name, clock=ports.clock, entropy=ports.entropy)
+        yield Enrollment(connection.runtime)
 
 
 def _report(json_: bool, text: str, **facts: object) -> None:

@@ -37,7 +37,7 @@ class CertificateBlock(TlsBlock):
         ports, app = runtime.ports, runtime.app.name
         self._time = ports.clock.time
         self._background = Background(ports.entropy.random, longest_pause_s=5.0)
-        self._enrollment = Enrollment(ports.store, app, clock=ports.clock, entropy=ports.entropy)
+        self._enrollment = Enrollment(runtime)
         self._trust = Trust(app)
         self.credentials.denied = self._trust.denied
         self._ca = runtime.config.ca_file(app)

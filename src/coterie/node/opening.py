@@ -41,6 +41,7 @@ async def open_runtime(
             wire = await open_wire(config, entropy=entropy, credentials=credentials)
             stack.push_async_callback(wire.close)
             ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
+            ports = msgspec.structs.replace(ports, credentials=credentials)
         blocks = (*_tls_blocks(ports), *blocks)
         if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
             from ..security.permission_block import PermissionBlock

@@ -51,7 +51,7 @@ class Site:
         self.issue("issuer")
         self.issuer = await self.node("issuer", ca=str(self.directory / "ca"))
         self.store = self.issuer.runtime.ports.store
-        self.enrollment = enrollment.Enrollment(self.store, "shop", clock=CLOCK, entropy=ENTROPY)
+        self.enrollment = enrollment.Enrollment(self.issuer.runtime)
 
     def token(self, *, uses: int = 1, left_s: float = 600, app: str = "shop") -> JoinToken:
         return JoinToken.parse(
@@ -82,6 +82,10 @@ async def test_a_host_may_repeat_its_join_and_no_secret_reaches_the_store(site: 
     facts = (await site.node("web-1")).facts().blocks["tls"]
     assert facts["identity"] == "spiffe://coterie/app/shop/node/web-1"
     assert "warning" not in facts
+    audited = {
+        (e.who, e.target) async for _, link in site.enrollment.audit.newest_first() for e in link.events
+    }
+    assert audited == {(f"token:{token.claims.id}", "web-1")}
     assert (site.directory / "web-1/tls.key").stat().st_mode & 0o077 == 0
     assert token.secret not in (site.directory / "shop.db-wal").read_bytes()
     with pytest.raises(PermissionDenied, match="used up"):

@@ -16,6 +16,7 @@ try:
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+    from cryptography.x509.oid import ExtendedKeyUsageOID
 except ModuleNotFoundError as missing:
     raise InvalidConfiguration(
         "TLS between nodes needs the package cryptography", hint="pip install 'coterie[security]'"
@@ -144,7 +145,7 @@ class Root(msgspec.Struct, frozen=True):
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),
         ]
         if identity:
-            purposes = [x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH]
+            purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
             extensions.append(x509.ExtendedKeyUsage(purposes))
             extensions.append(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(identity)]))
         for extension in extensions:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import re
 import ssl
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import ClassVar
@@ -43,7 +43,7 @@ def node_identity(cluster: str, app: str, name: str) -> str:
 
 def utc(seconds: float) -> str:
     """Return a time, in seconds since 1970, for messages."""
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 class NodeCredentials:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -23,15 +22,15 @@ from pathlib import Path
 import msgspec
 
 from ...errors import Conflict, InvalidArgument, LeaseLost, PermissionDenied, Unavailable
-from ...ports import Clock, Entropy, Store
 from ...ports.store import Batch, Check, Commit, Put, version_of
+from ...runtime import Runtime
+from ..audit import AuditLog
 from .authority import Authority, Claims, JoinToken, check_name, host_key, install
 from .certificates import fingerprint, parse_pem, public_keys, signed_by
 from .credentials import FileCredentials, node_identity, utc
 
 __all__ = ["Enrollment", "Trust"]
 
-_log = logging.getLogger("coterie.tls")
 _encode = msgspec.msgpack.encode
 _GRACE_S = 7 * 86400.0
 """How long after its expiry a certificate can still be renewed."""
@@ -93,12 +92,13 @@ class Trust:
 class Enrollment:
     """The CA's entries in the Store of one app."""
 
-    def __init__(self, store: Store, app: str, *, clock: Clock, entropy: Entropy) -> None:
-        self._store = store
-        self._app = app
-        self._prefix = f"{app}/ca/"
-        self._clock = clock
-        self._entropy = entropy
+    def __init__(self, runtime: Runtime) -> None:
+        self.audit = AuditLog(runtime)
+        self._store = runtime.ports.store
+        self._app = runtime.app.name
+        self._prefix = f"{self._app}/ca/"
+        self._clock = runtime.ports.clock
+        self._entropy = runtime.ports.entropy
 
     # For hosts. Both methods raise `PermissionDenied` if refused, and `Unavailable` without an answer.
 
@@ -188,8 +188,6 @@ class Enrollment:
             puts = (Put(f"{self._prefix}answer/{id_}", _encode(answer), entry.lease), *use.puts)
             with suppress(Conflict, LeaseLost):
                 await self._store.commit(Commit(puts, (key,), (Check(key, entry.version), *use.checks)))
-                if use.puts:
-                    _log.info("%s has joined", parse_pem(answer.chain).identity)
                 return
 
     async def _decide(self, authority: Authority, id_: str, encoded: bytes) -> tuple[_Answer, Commit]:
@@ -203,6 +201,10 @@ class Enrollment:
             public, use = public_keys(request.chain)[0], Commit()
         if await self._store.get(self._denial(node_identity(authority.cluster, self._app, name))):
             raise PermissionDenied(f"{name} was revoked with `coterie ca deny`")
+        if isinstance(request, _Join):  # Before the commit: better an entry too many than a join without one.
+            await self.audit.append(
+                "join", name, f"key {fingerprint(public)}", who=f"token:{request.claims.id}"
+            )
         answer = _Answer("", authority.issue(self._app, name, public, now), authority.bundle, now)
         signatures = tuple(
             root.key.private.sign(answer.signed_part(id_, encoded)) for root in authority.roots
