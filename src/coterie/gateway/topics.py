@@ -41,7 +41,7 @@ PARAMETERS = {
 }
 _MAX_PARTITIONS = 256
 """An id has a position for each partition, and must fit into a header."""
-_POSITION = re.compile(r"([0-9]{1,16})(?:-([0-9]{1,16}))?")
+_POSITION = re.compile(r"([0-9]{1,16})(?:-([0-9]{1,19}))?")
 
 
 class TicketRequest(msgspec.Struct, frozen=True):

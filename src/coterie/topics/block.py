@@ -22,6 +22,7 @@ from .facts import LagMetrics
 from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import INBOX, RELAY, Keys
+from .log_clock import LogClock
 from .native import NativeConsumer, NativeGroup
 from .publishing import IDS_S, Publisher
 from .queues import Inbox, sending_topic
@@ -52,6 +53,7 @@ class TopicBlock(Block):
         self._keys = Keys(runtime.app.name)
         self._publishers: dict[Topic[Any], Publisher] = {}
         self._native: dict[Subscription[Any], NativeGroup] = {}
+        self._log_clock = LogClock(runtime)
         self._groups: Groups | None = None
         self._background = Background(runtime.ports.entropy.random)
         self._events = Counter(
@@ -139,7 +141,7 @@ class TopicBlock(Block):
                 )
 
     def _relay(self, topic: Topic[Any], owner: Ownership) -> Worker:
-        return Relay(owner, topic, self._publishers[topic])
+        return Relay(owner, topic, self._publishers[topic], self._log_clock)
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
         handler = Handler(self.runtime, subscription, self._events)

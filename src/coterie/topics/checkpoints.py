@@ -14,28 +14,22 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..background import backoff_s
 from ..errors import Conflict, Fenced
 from ..ports.log import Stored
 from ..ports.store import Commit, Put, Store
 from ..runtime import Execution, Journal, Owner, Record, Step, read_all
 from .events import encode
 from .groups import Ownership
-from .handling import OUTAGES
+from .outages import OUTAGES, outage_pause_s
 from .positions import start_of
 from .progress import Cursor, Progress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .subscription import Subscription
 
-__all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal", "outage_pause_s"]
+__all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
 
 _log = logging.getLogger("coterie.topics")
-
-
-def outage_pause_s(outages: int) -> float:
-    """Return the pause after so many outages in a row."""
-    return backoff_s(outages, first_s=0.05, longest_s=5.0)
 
 
 def open_journal(store: Store, prefix: str, owner: Owner) -> Journal:

@@ -21,11 +21,12 @@ import msgspec
 from ..background import Background
 from ..errors import Conflict, CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
-from .checkpoints import Checkpoint, EventExecution, outage_pause_s
+from .checkpoints import Checkpoint, EventExecution
 from .delegation import delegate
 from .fetching import Fetcher
 from .groups import Ownership
-from .handling import OUTAGES, Handler
+from .handling import Handler
+from .outages import OUTAGES, outage_pause_s
 from .progress import Lane, Progress
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits

@@ -15,7 +15,7 @@ from ..errors import Conflict, TooLarge
 from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Runtime, read_all
-from .events import ID, NUMBER, OMITTED, ONLY, header, number_of
+from .events import ID, OMITTED, ONLY, header, number_of
 from .keys import Keys
 from .publishing import Publisher
 from .reading import Position
@@ -25,9 +25,8 @@ from .topic import Topic
 __all__ = ["DeadLetter", "DeadLetters"]
 
 _PAGE = 200
-_FAILURE = frozenset({"group", "partition", "offset", "attempts", "error", "trace"})
-_ADDED = _FAILURE | {"topic", ID, NUMBER}
-"""The headers that an event has gained on its way to the dead letters."""
+_FAILURE = frozenset({"topic", "group", "partition", "offset", "attempts", "error", "trace"})
+"""The headers that follow the event's own, which may have the same names."""
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
@@ -58,7 +57,7 @@ class DeadLetters:
                 facts = dict(stored.record.headers)
                 # A restored Log reuses offsets, but not outbox numbers.
                 marker = f"{prefix}{stored.offset:016}/{number_of(stored.record)}"
-                ours = facts.get("topic", self._topic.name) == self._topic.name and facts.keys() >= _FAILURE
+                ours = facts.keys() >= _FAILURE and facts["topic"] == self._topic.name
                 if ours and marker not in resolved:
                     id_ = f"{facts['partition']}:{facts['offset']}"
                     yield DeadLetter(id_, facts["group"], stored, marker)
@@ -69,9 +68,9 @@ class DeadLetters:
         record = letter.stored.record
         if header(record, OMITTED):
             raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
-        ids = [text for name, text in record.headers if name == ID][:-1]  # The last is the letter's own.
-        id_ = ids[0] if ids else f"{self._topic.name}/{letter.id.replace(':', '/')}"
-        headers = (*(each for each in record.headers if each[0] not in _ADDED), (ONLY, letter.group))
+        own = record.headers[: max(at for at, (name, _) in enumerate(record.headers) if name == "topic")]
+        id_ = dict(own).get(ID) or f"{self._topic.name}/{letter.id.replace(':', '/')}"
+        headers = (*(each for each in own if each[0] != ID), (ONLY, letter.group))
         put, partition = publisher.stage(Record(record.value, record.key, headers), id_=id_)
         done = await self._resolve(letter, put)
         publisher.wake(partition)

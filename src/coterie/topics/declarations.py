@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .. import topics
+from ..errors import InvalidConfiguration
 from ..runtime.declarations import Declarations
 
 if TYPE_CHECKING:
@@ -79,6 +80,12 @@ class TopicDeclarations(Declarations):
             at=at,
             format=format,
         )
+        for other in self.topics.values():
+            if other.dead_letters.name == name or other.name == topic.dead_letters.name:
+                raise InvalidConfiguration(
+                    f"one of {other!r} and {topic!r} has the name of the other's dead letters",
+                    hint="use the topic's attribute dead_letters, or choose another name",
+                )
         self.restrict("publish", name, publish)
         self.restrict("subscribe", name, subscribe)
         return self.declare("topic", topic)

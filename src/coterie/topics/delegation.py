@@ -17,8 +17,9 @@ from ..ports.store import Check, Fence
 from ..runtime import Runtime, ask
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .groups import Ownership
-from .handling import OUTAGES, Handler, Undecodable, printable
+from .handling import Handler, Undecodable, printable
 from .keys import Keys
+from .outages import OUTAGES
 
 __all__ = ["assist", "delegate"]
 

@@ -34,6 +34,8 @@ OMITTED = "coterie-omitted"
 RESERVED = frozenset({NUMBER, ONLY})
 """The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
 _HIDDEN = RESERVED | {TOMBSTONE[0]}
+_LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
+"""Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 
@@ -72,13 +74,17 @@ def with_header(record: Record, name: str, text: str) -> Record:
 
 
 def header(record: Record, name: str) -> str:
-    """Return a header, or nothing."""
-    return next((text for each, text in record.headers if each == name), "") if record.headers else ""
+    """Return the last value of a header, or an empty string. Coterie adds its own after a program's."""
+    for each, text in reversed(record.headers):
+        if each == name:
+            return text
+    return ""
 
 
 def escaped(name: str) -> str:
-    """Return the name under which a program's header is stored. It is never a reserved one."""
-    return ESCAPE + name if name in RESERVED else name
+    """Return the name under which a program's header is stored. It is never one of Coterie's own."""
+    ours = name in RESERVED or (name.startswith("coterie-") and name != TOMBSTONE[0])
+    return ESCAPE + name if ours else name
 
 
 def unescaped(name: str) -> str:
@@ -100,7 +106,7 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
         value=value,
         key=record.key,
         id=header(record, ID) or f"{topic}/{partition}/{stored.offset}",
-        time=datetime.fromtimestamp(stored.time, UTC),
+        time=datetime.fromtimestamp(min(max(stored.time, 0), _LAST_TIME), UTC),
         partition=partition,
         offset=stored.offset,
         attempt=attempt,

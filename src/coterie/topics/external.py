@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -23,14 +24,16 @@ __all__ = ["ExternalLog"]
 
 _REFRESH_S = 30.0
 """How often the broker is asked whether the owner has added partitions."""
+_SIGNED = {f"coterie-{name}": name for name in sorted(RESERVED)}
+"""The reserved headers, by their names on the broker."""
 
 
 class ExternalLog:
     """A `Log` with one external topic, under any name.
 
-    Consumers skip records because of the `RESERVED` headers. Another program may use the same names, and
-    another app numbers its outbox independently. So on the broker, the names of these headers include a
-    random *writer id*, which the app keeps in its Store. Only headers with this id count.
+    Consumers skip records because of the `RESERVED` headers. Other programs may copy or forge these, and
+    another app numbers its outbox independently. So on the broker they are signed, with a random secret that
+    the app keeps in its Store. A header counts only for the value and the partition that it was signed for.
     """
 
     def __init__(self, runtime: Runtime, keys: Keys, topic: Topic[Any]) -> None:
@@ -38,8 +41,7 @@ class ExternalLog:
         self._runtime = runtime
         self._topic = topic
         self._writer_key = keys.writer(topic.name)
-        self._prefix = ""
-        """What the reserved headers begin with on the broker. Empty until the writer id is known."""
+        self._secret = b""
         self._found = False
         """Whether the broker has told the number of partitions."""
         self._background = Background(runtime.ports.entropy.random)
@@ -89,14 +91,16 @@ class ExternalLog:
         return {self._topic.name: await self.external.partitions()}
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
-        await self._load_writer_id()
-        return await self.external.append(partition, [self._outgoing(record) for record in records])
+        await self._load_secret()
+        return await self.external.append(partition, [self._outgoing(partition, each) for each in records])
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
-        await self._load_writer_id()
+        await self._load_secret()
         segment = await self.external.read(partition, offset, limit=limit)
         records = (
-            Stored(each.offset, self.incoming(each.record), each.time) if each.record.headers else each
+            Stored(each.offset, self._incoming(partition, each.record), each.time)
+            if each.record.headers
+            else each
             for each in segment.records
         )
         return Segment(tuple(records), segment.next_offset)
@@ -116,29 +120,41 @@ class ExternalLog:
     async def close(self) -> None:
         await self._background.stop()
 
-    async def _load_writer_id(self) -> None:
+    async def _load_secret(self) -> None:
         ports, key = self._runtime.ports, self._writer_key
-        while not self._prefix:
+        while not self._secret:
             if (entry := await ports.store.get(key)) is not None:
-                self._prefix = f"coterie-{entry.value.decode()}-"
+                self._secret = entry.value
                 return
             with suppress(Conflict):  # Another node was first.
                 put = Put(key, ports.entropy.identifier().encode())
                 await ports.store.commit(Commit((put,), (), (Check(key, ABSENT),)))
 
-    def _outgoing(self, record: Record) -> Record:
+    def _signed(self, partition: int, record: Record, name: str, text: str) -> str:
+        """Return the text of a reserved header, followed by its signature."""
+        content = f"{partition} {name} {text!r} ".encode() + record.value
+        return f"{text}.{hmac.digest(self._secret, content, 'sha256')[:12].hex()}"
+
+    def _outgoing(self, partition: int, record: Record) -> Record:
         """Return a record as the broker gets it."""
         headers = [
-            (self._prefix + name if name in RESERVED else unescaped(name), text)
+            (f"coterie-{name}", self._signed(partition, record, name, text))
+            if name in RESERVED
+            else (unescaped(name), text)
             for name, text in record.headers
         ]
         if (name := self._topic.format.id_header) and not header(record, name):
             headers.append((name, header(record, ID) or self._runtime.ports.entropy.identifier()))
         return Record(record.value, record.key, tuple(headers))
 
-    def incoming(self, record: Record) -> Record:
+    def _incoming(self, partition: int, record: Record) -> Record:
         """Return a record of the broker as consumers get it."""
-        headers = [(escaped(name).removeprefix(self._prefix), text) for name, text in record.headers]
+        headers = [(escaped(name), text) for name, text in record.headers if name not in _SIGNED]
+        for outer, name in _SIGNED.items():
+            if signed := header(record, outer):
+                text = signed.partition(".")[0]
+                if hmac.compare_digest(signed.encode(), self._signed(partition, record, name, text).encode()):
+                    headers.append((name, text))
         if not header(record, ID) and (id_ := self._topic.format.id_of(record)):
             headers.append((ID, id_))
         return Record(record.value, record.key, tuple(headers))

@@ -17,8 +17,6 @@ from ..runtime import Runtime, read_all
 from ..telemetry import Family, Sample
 from .groups import Groups
 from .keys import Keys
-from .positions import start_of
-from .progress import Cursor, read_cursor
 from .publishing import Publisher
 from .subscription import Subscription
 from .topic import Topic
@@ -91,16 +89,13 @@ async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
 async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition: int) -> PartitionFacts:
     publisher: Publisher = runtime.bindings[topic]
     store, keys, unit = runtime.ports.store, Keys(runtime.app.name), f"{group}/{topic.name}"
-    log, where = publisher.log, (publisher.name, partition)
-    if (entry := await store.get(keys.cursor(unit, partition))) is not None:
-        cursor = read_cursor(entry.value)
-    else:
-        declared = runtime.app.declared(Subscription).get(unit)
-        cursor = Cursor(await start_of(log, *where, "earliest" if declared is None else declared.start))
-    bounds = await log.bounds(*where)
-    unread = await publisher.count(partition, max(cursor.position, bounds.first), bounds.next)
-    lag = cursor.unfinished + unread
-    oldest = (await log.read(*where, cursor.committed, limit=1)).records if lag else ()
+    declared = runtime.app.declared(Subscription).get(unit)
+    cursor, bounds, lag = await publisher.backlog(unit, partition, declared.start if declared else "earliest")
+    oldest = (
+        (await publisher.log.read(publisher.name, partition, cursor.committed, limit=1)).records
+        if lag
+        else ()
+    )
     owner = await store.get(keys.owner(unit, partition))
     names = {each.id.encode(): each.name for each in runtime.block(MembershipBlock).members}
     return PartitionFacts(

@@ -14,24 +14,22 @@ import msgspec
 
 from ..codec import UNREADABLE
 from ..context import CURRENT, Call
-from ..errors import DeadlineExceeded, InvalidArgument, Outcome, Overloaded, Unavailable
+from ..errors import InvalidArgument, Outcome, Unavailable
 from ..membership import MembershipBlock
 from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Operation, Runtime
 from ..telemetry import Counter
-from .events import NUMBER, OMITTED, ONLY, encode, event_of
+from .events import OMITTED, RESERVED, encode, event_of
 from .subscription import Subscription
 
 if TYPE_CHECKING:
     from .checkpoints import EventExecution
 
-__all__ = ["OUTAGES", "Delivery", "Handler", "Undecodable"]
+__all__ = ["Delivery", "Handler", "Undecodable"]
 
 _log = logging.getLogger("coterie.topics")
 
-OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
-"""Errors that say nothing about the event. They do not count as attempts."""
 _MAX_LETTER_BYTES = 960_000
 _MAX_ERROR = 2000
 """How many characters of an error, and of its traceback, a dead letter keeps."""
@@ -133,7 +131,7 @@ class Handler:
         """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
         subscription, record = self.subscription, event.record
         facts = {
-            "topic": subscription.topic.name,
+            "topic": subscription.topic.name,  # First: a replay drops the headers from this one on.
             "group": subscription.group,
             "partition": str(partition),
             "offset": str(event.offset),
@@ -141,7 +139,7 @@ class Handler:
             "error": printable(f"{type(error).__name__}: {error}"[:_MAX_ERROR]),
             "trace": printable("".join(traceback.format_exception(error))[-_MAX_ERROR:]),
         }
-        kept = [each for each in record.headers if each[0] not in {NUMBER, ONLY, *facts}]
+        kept = [each for each in record.headers if each[0] not in RESERVED]
         assert subscription.dead_letter is not None  # noqa: S101 - or `failed` would not give up
         publisher = subscription.dead_letter.binding()
         letter = Record(record.value, record.key, (*kept, *facts.items()))

@@ -9,7 +9,7 @@ later/<topic>/<partition>/<time>/<id>   events that are to be published later
 relay/<topic>/<partition>               which of them are being written to the Log
 id/<topic>/<id>                         ids of events that were published before
 resolved/<topic>/<partition>/...        dead letters that were replayed or dropped
-writer/<topic>                          what marks the headers of this app in an external topic
+writer/<topic>                          the secret that signs the headers of this app in an external topic
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Keys:
         return f"{self.all}relay/{topic}/{partition:04}"
 
     def writer(self, topic: str) -> str:
-        """Return the key of the app's writer id for an external topic."""
+        """Return the key of the app's secret for an external topic."""
         return f"{self.all}writer/{topic}"
 
     def resolved(self, topic: str, partition: int) -> str:

@@ -54,17 +54,19 @@ class Outbox:
 
     def put(self, partition: int, record: Record, after_s: float, id_: str) -> Put:
         """Return the write that publishes a record. Raises `Overloaded` if the outbox is full."""
-        if not 0 <= after_s <= _MAX_DELAY_S:
+        if not isinstance(after_s, int | float) or not 0 <= after_s <= _MAX_DELAY_S:
             raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
         ports = self._runtime.ports
         unique = ports.entropy.identifier()
         value = encode(with_header(record, ID, id_ or unique))
-        if not after_s:
-            self._admit(partition, len(value))
+        now = ports.clock.time()
         # The events of one commit are ordered by their keys, so these must rise even if the clock does not.
-        self._stamp_us = max(self._stamp_us + 1, int(ports.clock.time() * 1e6))
-        prefix = (self._keys.later if after_s else self._keys.outbox)(self._topic, partition)
-        return Put(f"{prefix}{self._stamp_us / 1e6 + after_s:017.6f}/{unique}", value)
+        stamp_us = self._stamp_us = max(self._stamp_us + 1, int(now * 1e6))
+        if after_s:  # Counted from `now`: the stamp stays ahead after a wrong clock was set back.
+            prefix = self._keys.later(self._topic, partition)
+            return Put(f"{prefix}{now + after_s:017.6f}/{stamp_us:016}-{unique}", value)
+        self._admit(partition, len(value))
+        return Put(f"{self._keys.outbox(self._topic, partition)}{stamp_us / 1e6:017.6f}/{unique}", value)
 
     def _admit(self, partition: int, size: int) -> None:
         if partition in self._full:

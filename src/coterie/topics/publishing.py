@@ -6,7 +6,7 @@ import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
@@ -14,7 +14,7 @@ from ..context import CURRENT
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
 from ..ports import Log, Store
 from ..ports.external import ExternalTopic
-from ..ports.log import ExpiringLog, Record, validate_records
+from ..ports.log import Bounds, ExpiringLog, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Operations, Retention, Runtime
 from ..state.fencing import commit_fenced, commit_step
@@ -23,7 +23,7 @@ from .events import with_header
 from .external import ExternalLog
 from .keys import Keys
 from .outbox import Outbox
-from .positions import count_events
+from .positions import Start, count_events, start_of
 from .progress import Cursor, read_cursor
 from .reading import Tail
 from .subscription import Subscription
@@ -49,6 +49,14 @@ class Publication(msgspec.Struct, frozen=True):
     records: Sequence[Record]
     id: str = ""
     after_s: float = 0.0
+
+
+class Backlog(NamedTuple):
+    """A group's saved cursor in a partition, and about how many events it has yet to handle there."""
+
+    cursor: Cursor
+    bounds: Bounds
+    lag: int
 
 
 class Publisher:
@@ -212,13 +220,17 @@ class Publisher:
         """Return about how many events lie between two offsets."""
         return await count_events(self.log, self.name, partition, start, end)
 
+    async def backlog(self, unit: str, partition: int, start: Start = "earliest") -> Backlog:
+        """Return what a group has yet to do in a partition. If it has never run, it will begin at `start`."""
+        if (entry := await self._store.get(self._keys.cursor(unit, partition))) is not None:
+            cursor = read_cursor(entry.value)
+        else:
+            cursor = Cursor(await start_of(self.log, self.name, partition, start))
+        bounds = await self.log.bounds(self.name, partition)
+        unread = await self.count(partition, max(cursor.position, bounds.first), bounds.next)
+        return Backlog(cursor, bounds, cursor.unfinished + unread)
+
     async def lag(self, subscription: Subscription[Any]) -> int:
         """Return how many events a group has yet to handle, about."""
-
-        async def lag(partition: int) -> int:
-            bounds = await self.log.bounds(self.name, partition)
-            entry = await self._store.get(self._keys.cursor(subscription.name, partition))
-            cursor = Cursor(bounds.first) if entry is None else read_cursor(entry.value)
-            return cursor.unfinished + await self.count(partition, cursor.position, bounds.next)
-
-        return sum(await asyncio.gather(*map(lag, range(self._topic.partitions))))
+        backlog = partial(self.backlog, subscription.name, start=subscription.start)
+        return sum(each.lag for each in await asyncio.gather(*map(backlog, range(self._topic.partitions))))

@@ -16,7 +16,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ..background import backoff_s
 from ..errors import Conflict, LeaseLost, Unsupported
 from ..ports import Durability, LogGuarantees, Scope
 from ..ports.external import ExternalTopic, as_text
@@ -26,8 +25,7 @@ from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime, read_all
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
-from .handling import OUTAGES
-from .progress import Cursor, read_cursor
+from .outages import OUTAGES, outage_pause_s
 from .publishing import IDS_S, Publisher
 
 if TYPE_CHECKING:
@@ -42,6 +40,7 @@ _log = logging.getLogger("coterie.topics")
 _MAX_MESSAGE_BYTES = 940_000
 """Leaves room in a record for the headers of a dead letter."""
 _MAX_KEY = 200
+_MAX_ID = 1000
 _MAX_COMMIT_MESSAGES = 40
 _MAX_PREFETCH = 3 * _MAX_COMMIT_MESSAGES
 _MAX_BACKLOG = 5000
@@ -117,16 +116,8 @@ class Inbox:
 
         async def backlog(partition: int) -> int:
             outbox = await read_all(self._store, self._keys.outbox(self._topic.name, partition))
-            bounds = await self._publisher.log.bounds(self._publisher.name, partition)
-            lags = []
-            for group in self._groups:
-                entry = await self._store.get(self._keys.cursor(group.name, partition))
-                cursor = Cursor(bounds.first) if entry is None else read_cursor(entry.value)
-                unread = await self._publisher.count(
-                    partition, max(bounds.first, cursor.position), bounds.next
-                )
-                lags.append(unread + cursor.unfinished - cursor.retrying)
-            return len(outbox) + max(lags)
+            found = [await self._publisher.backlog(each.name, partition, each.start) for each in self._groups]
+            return len(outbox) + max(each.lag - each.cursor.retrying for each in found)
 
         return sum(await asyncio.gather(*map(backlog, range(self._topic.partitions))))
 
@@ -181,19 +172,21 @@ class Inbox:
                 _log.warning(
                     "%r cannot store the messages of its queue, and will retry: %s", self._topic, error
                 )
-                await asyncio.sleep(backoff_s(failures, first_s=0.05, longest_s=_STALL_S))
+                await asyncio.sleep(outage_pause_s(failures))
 
     async def _commit(self, pending: Mapping[str, Message]) -> None:
-        lease, id_of = await self._ids.lease(), self._topic.format.id_of
-        staged = [
-            self._publisher.stage(await self._event(each.record), id_=each.id or id_of(each.record))
-            for each in pending.values()
-        ]
+        lease, stage = await self._ids.lease(), self._publisher.stage
+        staged = [stage(await self._event(each.record), id_=self._id(each)) for each in pending.values()]
         puts = (*(put for put, _ in staged), *(Put(key, b"", lease) for key in pending))
         await self._owner.commit(Commit(puts, (), tuple(Check(key, ABSENT) for key in pending)))
         self._taken += len(staged)
         for partition in {partition for _, partition in staged}:
             self._publisher.wake(partition)
+
+    def _id(self, message: Message) -> str:
+        """Return the id for a message's event. A huge one would not fit the record, and block the queue."""
+        id_ = header(message.record, ID) or message.id or self._topic.format.id_of(message.record)
+        return id_ if len(id_) <= _MAX_ID else hashlib.sha256(id_.encode()).hexdigest()
 
     async def _event(self, record: Record) -> Record:
         """Return a message as an event. If it has no key, the topic computes one."""

@@ -17,9 +17,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from ..background import Background
-from ..errors import DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from ..errors import InvalidArgument
 from ..ports.log import Segment, Stored
 from .events import ONLY, Event, event_of, header, number_of
+from .outages import OUTAGES
 from .positions import Start, start_of
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ class Tail(Generic[E]):
         self._publisher = publisher
         self._readers: list[Reader[E]] = []
         self._largest = 1
-        """The bytes of the largest value so far."""
+        """The bytes of the largest recent value. It halves with each read, so that pages grow again."""
         self._background = Background(random)
 
     async def positions(self, start: Start) -> list[Position]:
@@ -166,7 +167,7 @@ class Tail(Generic[E]):
     async def _read(self, partition: int, offset: int) -> tuple[Segment, int]:
         log, name = self._publisher.log, self._publisher.name
         segment = await log.read(name, partition, offset, limit=self._page_size)
-        self._largest = max([self._largest, *(len(each.record.value) for each in segment.records)])
+        self._largest = max([1 + self._largest // 2, *(len(each.record.value) for each in segment.records)])
         if segment.records and segment.records[0].offset == offset:
             return segment, 0
         first = (await log.bounds(name, partition)).first  # Offsets can also have gaps without a loss.
@@ -210,7 +211,7 @@ class Reader(Generic[E]):
             await self.changed.wait()
             try:
                 found = await (self._take() if self._page else self._fetch())
-            except (DeadlineExceeded, Overloaded, Unavailable) as error:
+            except OUTAGES as error:
                 if not wait:
                     raise
                 _log.warning("reading %r failed; retrying in %g s: %s", self._tail.topic, _RETRY_S, error)

@@ -1,8 +1,11 @@
 """`Relay`: moves the events of one partition from the outbox to the Log, and enforces retention.
 
-Each event gets a number, without gaps, in a commit before it is appended. If the relay dies after that, the
+Each event gets a rising number in a commit before it is appended. If the relay dies after that, the
 next one appends the same events again under the same numbers, and readers skip what is not above the last
 number that they have seen. So they also skip an append that comes late, from a relay that was replaced.
+
+A number is never below the time in microseconds. So numbers keep rising even if the Store is restored from a
+backup, or replaced, while the Log stays. Otherwise readers would take new events for duplicates.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from ..runtime import Runtime
 from .appending import MAX_APPEND_BYTES, chunks
 from .events import NUMBER, encode, read_outgoing, with_header
 from .keys import Keys
+from .log_clock import LogClock
 from .outbox import Outbox
 from .positions import find_time
 
@@ -55,19 +59,23 @@ _read_plan: Callable[[bytes], _Plan] = record_decoder(_Plan, "events on their wa
 class Relay:
     """Relays for the partition that `owner` owns."""
 
-    def __init__(self, owner: Ownership, topic: Topic[Any], publisher: Publisher) -> None:
+    def __init__(
+        self, owner: Ownership, topic: Topic[Any], publisher: Publisher, log_clock: LogClock
+    ) -> None:
         runtime, keys = owner.groups.runtime, owner.groups.keys
         self._topic = topic
         self._publisher = publisher
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
+        self._log_clock = log_clock
         self._owner = owner
         self._outbox = keys.outbox(topic.name, owner.partition)
         self._later = keys.later(topic.name, owner.partition)
         self._relay = keys.relay(topic.name, owner.partition)
         self._told = asyncio.Event()
         trims = publisher.log is runtime.ports.log and publisher.log.guarantees.trims
-        self._trim_at = 0.0 if trims else math.inf
+        self._trim_at = -math.inf if trims else math.inf
+        """By the monotonic clock."""
 
     async def finish(self, within_s: float) -> None:
         """Do nothing: the next relay continues wherever this one stops."""
@@ -91,21 +99,21 @@ class Relay:
             plan = await self._next_plan(plan, ())
         while True:
             self._told.clear()
-            now = self._clock.time()
-            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due(now))
+            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due(self._clock.time()))
             for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, _MAX_EVENTS):
                 plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
             if plan.keys:
                 plan = await self._next_plan(plan, ())
-            if now >= self._trim_at:
+            if (now := self._clock.monotonic()) >= self._trim_at:
                 self._trim_at = now + min(_TRIM_S, self._topic.retention_s)
-                await self._trim(now - self._topic.retention_s)
-            await wait_at_most(self._told, min(_TRIM_S, min(next_due, self._trim_at) - self._clock.time()))
+                await self._trim()
+            await wait_at_most(self._told, min(_TRIM_S, next_due - self._clock.time(), self._trim_at - now))
 
     async def _next_plan(self, appended: _Plan, entries: Sequence[Entry]) -> _Plan:
         """Number `entries`, and delete the events of the last plan from the outbox."""
-        plan = _Plan(appended.next, tuple(entry.key for entry in entries))
+        first = max(appended.next, int(self._clock.time() * 1e6))
+        plan = _Plan(first, tuple(entry.key for entry in entries))
         await self._owner.commit(Commit((Put(self._relay, encode(plan)),), appended.keys))
         return plan
 
@@ -142,14 +150,15 @@ class Relay:
             part = records[first : first + together]
             await self._publisher.log.append(self._publisher.name, self._owner.partition, part)
 
-    async def _trim(self, before: float) -> None:
-        """Delete the events that were appended before a time, in seconds since 1970."""
-        log, name, partition = self._publisher.log, self._publisher.name, self._owner.partition
-        bounds = await log.bounds(name, partition)
-        if bounds.first < bounds.next:
-            offset = await find_time(log, name, partition, before)
-            if offset > bounds.first:
-                await log.trim(name, partition, offset)
+    async def _trim(self) -> None:
+        """Delete the events that have expired by both this node's clock and the engine's."""
+        log, where = self._publisher.log, (self._publisher.name, self._owner.partition)
+        bounds, retention_s = await log.bounds(*where), self._topic.retention_s
+        oldest = (await log.read(*where, bounds.first, limit=1)).records if bounds.first < bounds.next else ()
+        if oldest and oldest[0].time < self._clock.time() - retention_s:
+            now = min(self._clock.time(), await self._log_clock.time(log))
+            if (offset := await find_time(log, *where, now - retention_s)) > bounds.first:
+                await log.trim(*where, offset)
 
 
 def _order(entry: Entry) -> tuple[int, str]:

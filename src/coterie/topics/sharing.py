@@ -17,8 +17,9 @@ from ..errors import Conflict
 from ..ports.log import Stored
 from ..runtime import Operation, Runtime
 from ..state import GroupMember, NeedsOwnCommit, Transactional, TransactionGroup
-from .checkpoints import Checkpoint, EventExecution, done_step, outage_pause_s
-from .handling import OUTAGES, Handler
+from .checkpoints import Checkpoint, EventExecution, done_step
+from .handling import Handler
+from .outages import OUTAGES, outage_pause_s
 from .progress import Lane, Progress
 
 __all__ = ["Rerun", "SharedCommits"]

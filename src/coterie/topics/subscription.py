@@ -101,7 +101,7 @@ class Subscription(Generic[E]):
         self.delegates: bool = not ordered
         """Whether nodes without a partition help the owners."""
         self.concurrency: int = 1 if self.batches else concurrency
-        self.retry: Retry = retry
+        self.retry: Retry = _checked_retry(retry)
         self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
         self.timeout_s: float = timeout_s
         self.handover_s: float = handover_s
@@ -111,7 +111,7 @@ class Subscription(Generic[E]):
         self.handler: Callable[..., Awaitable[None]] = handler
         self.transaction: Transactional[[Any], None] | None = None
         """The handler as a transaction, if it takes one."""
-        if len(inspect.signature(handler).parameters) > 1:
+        if _takes_transaction(handler):
 
             async def handle(txn: Transaction, event: Any) -> None:
                 await handler(event, txn)
@@ -129,6 +129,27 @@ class Subscription(Generic[E]):
     async def lag(self) -> int:
         """Return how many events the group has yet to handle, about."""
         return await self.topic.binding().lag(self)
+
+
+def _checked_retry(retry: object) -> Retry:
+    if not isinstance(retry, Retry):
+        raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
+    return retry
+
+
+def _takes_transaction(handler: Callable[..., object]) -> bool:
+    """Return whether a handler's second parameter is for a transaction. Others must have defaults."""
+    signature = inspect.signature(handler)
+    parameters = signature.parameters.values()
+    second = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:2]
+    takes = any(each.default is each.empty or "Transaction" in str(each.annotation) for each in second)
+    try:
+        signature.bind(*range(1 + takes))
+    except TypeError as error:  # Otherwise every event would go to the dead letters.
+        raise InvalidConfiguration(
+            f"a handler takes an event and perhaps a transaction, but {handler!r} is {error}"
+        ) from None
+    return takes
 
 
 def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -11,7 +12,7 @@ from urllib.parse import urlsplit
 
 from ..codec import UNENCODABLE, Codec, codec_for, type_name
 from ..context import current
-from ..errors import InvalidArgument, InvalidConfiguration, NotRunning
+from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, NotRunning
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.store import Put, validate_key
@@ -24,7 +25,7 @@ from .subscription import Options, Start, Subscribing, Subscription
 if TYPE_CHECKING:
     from .publishing import Publisher
 
-__all__ = ["Topic"]
+__all__ = ["Topic", "check_plain_functions"]
 
 E = TypeVar("E")
 
@@ -55,10 +56,13 @@ class Topic(Generic[E]):
             raise InvalidConfiguration(
                 f"the topic {name!r} must have 1 to {_MOST_PARTITIONS} partitions, not {partitions!r}"
             )
-        if not 1 <= retention_s < float("inf"):
+        if not isinstance(retention_s, int | float) or not 1 <= retention_s < float("inf"):
             raise InvalidConfiguration(
                 f"the topic {name!r} keeps events for 1 s or more, not {retention_s!r}"
             )
+        check_plain_functions(f"the topic {name!r}", key=key)
+        if not isinstance(format, Format | None):
+            raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
         self.type: type[E] = tp
         self.codec: Codec[E] = codec_for(tp)
         self.partitions: int = partitions
@@ -85,7 +89,7 @@ class Topic(Generic[E]):
     def dead_letters(self) -> Topic[E]:
         """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
         letters = Topic(
-            f"{self.name}{_DEAD}",
+            self.name,
             self.type,
             key=self.key,
             partitions=1,
@@ -93,6 +97,7 @@ class Topic(Generic[E]):
             subscribe=self._subscribe,
             format=self.format,
         )
+        letters.name += _DEAD  # It may be longer than a declared name.
         letters.holds_dead_letters = True
         return letters
 
@@ -133,6 +138,8 @@ class Topic(Generic[E]):
         `key` replaces the key that the topic would compute. `headers` are a mapping or pairs. In an external
         topic, the event `None` is a tombstone.
         """
+        if not isinstance(id, str):
+            raise InvalidArgument(f"the id of an event must be text, not {id!r:.60}", hint="pass str(...)")
         try:
             outgoing = self.outgoing(event, key, headers)
         except Pending:
@@ -204,7 +211,12 @@ class Topic(Generic[E]):
 
     async def decoded(self, record: Record) -> E:
         """Like `decode`, but wait for the schema of the record if the format has to look it up."""
-        return await when_ready(self.decode, record)
+        try:
+            return await when_ready(self.decode, record)
+        except CoterieError:
+            raise
+        except Exception as error:  # From the program's own type or format. One event must not stop a reader.
+            raise InvalidArgument(f"decoding it raised {type(error).__name__}") from error
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
         """Yield events as they are published, without a group: every reader gets all of them.
@@ -265,6 +277,15 @@ class Topic(Generic[E]):
         if found is None:
             raise NotRunning(f"the topic {self.name!r} is not declared by the app that runs here")
         return found
+
+
+def check_plain_functions(owner: str, **functions: object) -> None:
+    """Raise `InvalidConfiguration` unless each argument is None or a function that is not `async`."""
+    for name, function in functions.items():
+        if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
+            raise InvalidConfiguration(
+                f"{name}= of {owner} must be a function that is not async, not {function!r}"
+            )
 
 
 def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str], ...]:

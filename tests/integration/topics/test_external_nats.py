@@ -165,3 +165,45 @@ async def test_what_is_missing_is_reported(server: str) -> None:
         async with Cluster(app, nodes=1):
             pass
     await client.close()
+
+
+async def test_copied_and_forged_headers_make_no_group_skip_an_event(server: str) -> None:
+    app, seen = App("reader"), list[int]()
+    numbers = app.topic("numbers", int, at=f"{server}/numbers")
+
+    @numbers.subscribe(group="audit", concurrency=1)
+    async def note(number: int) -> None:
+        seen.append(number)
+
+    async with await nats.connect(server) as client:
+        jetstream = client.jetstream()
+        await jetstream.add_stream(name="site", subjects=["numbers"])
+        theirs = await jetstream.subscribe("numbers")
+        async with Cluster(app, nodes=1, lease_s=60):
+            await numbers.publish(0, id="ours")
+            headers = (await theirs.next_msg(timeout=None)).headers or {}
+            ((name, text),) = (each for each in headers.items() if each[0].endswith("number"))
+            await jetstream.publish("numbers", b"0", headers={name: text})  # As a second relay would.
+            forged = [{name: text}, {name.replace("number", "only"): "others"}, {name: "9" + text}]
+            for number, each in enumerate(forged, 1):
+                await jetstream.publish("numbers", b"%d" % number, headers=each)
+            await numbers.publish(4, id="last")
+            while 4 not in seen:
+                await asyncio.sleep(0.01)
+    assert seen == [0, 1, 2, 3, 4]
+
+
+async def test_a_huge_id_of_a_queued_message_is_hashed(server: str) -> None:
+    app, seen = App("reader"), asyncio.Queue[int]()
+    numbers = app.topic("numbers", int, at=f"{server}/numbers?consumer=c", format=CloudEvents("/a", "b"))
+    numbers.subscribe(group="audit")(seen.put)
+    async with await nats.connect(server) as client:
+        jetstream = client.jetstream()
+        await jetstream.add_stream(name="site", subjects=["numbers"])
+        await jetstream.add_consumer("site", ConsumerConfig(durable_name="c"))
+        await jetstream.publish("numbers", b'{"specversion": "1.0", "data": 7}', headers={"id": "x" * 30_000})
+    async with Cluster(app, nodes=1, lease_s=60):
+        assert await seen.get() == 7
+        async for event in numbers.read(start="earliest"):
+            assert len(event.id) == 64
+            break

@@ -25,8 +25,8 @@ from ...runtime import Runtime
 from ...state import StrongMap, Transaction, Transactional
 from ..groups import Unit
 from ..keys import RELAY, Keys
-from ..positions import count_events
 from ..progress import read_cursor
+from ..subscription import Subscription
 from .tables import CONTROL, Control, Position, read_timer, versioned
 from .view import View, run_callbacks
 from .windows import Activity, Window
@@ -59,13 +59,17 @@ class Coordinator:
         self._keys = Keys(runtime.app.name)
         self._view = view
         self._tables = view.tables
-        self._partitions = {
-            f"{each.topic.name}/{partition}": (each, partition)
-            for each in view.subscriptions
-            for partition in range(each.topic.partitions)
-        }
         self._moved: dict[str, tuple[int, float]] = {}
         """The offset of each partition, and since when it has had it, by the monotonic clock."""
+
+    @property
+    def _partitions(self) -> dict[str, tuple[Subscription[Any], int]]:
+        """The partitions that the view reads, by name. The owner of an external topic can add some."""
+        return {
+            f"{each.topic.name}/{partition}": (each, partition)
+            for each in self._view.subscriptions
+            for partition in range(each.topic.partitions)
+        }
 
     async def run(self) -> NoReturn:
         """Work until cancelled."""
@@ -92,8 +96,7 @@ class Coordinator:
         subscription, partition = self._partitions[name]
         entry = await self._runtime.ports.store.get(self._keys.cursor(subscription.name, partition))
         start = 0 if entry is None else read_cursor(entry.value).committed
-        publisher = subscription.topic.binding()
-        return await count_events(publisher.log, publisher.name, partition, start, end)
+        return await subscription.topic.binding().count(partition, start, end)
 
     # Versions.
 

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
+from ..topic import Topic, check_plain_functions
 from .windows import Sliding, Tumbling, Window
 
 if TYPE_CHECKING:
     from ...state import StrongMap
-    from ..topic import Topic
 
 __all__ = ["Callback", "Cell", "Input", "Join", "Operator", "Source", "fold_over"]
 
@@ -112,6 +112,9 @@ class Fold(Operator):
     """Encoded, so that each key starts with a copy of its own."""
     then: Then | None
     window: Window | None
+
+    def __post_init__(self) -> None:
+        check_plain_functions(f"the view {self.into.name!r}", fold=self.fold)
 
     def add(self, cell: Cell, event: Input) -> list[Callback]:
         cell.result = self._folded([event.value], cell.result)

@@ -22,6 +22,7 @@ from ...runtime import checked_name
 from ...state import StrongMap, Transaction
 from ..events import Event
 from ..subscription import Subscription
+from ..topic import check_plain_functions
 from .operators import Callback, Cell, Input, Operator
 from .tables import CONTROL, Control, Position, Tables, timer, versioned
 from .windows import LateEvent, timestamp
@@ -55,6 +56,7 @@ class View:
         if type(version) is not int or not 1 <= version <= _MOST_VERSIONS:
             raise InvalidConfiguration(f"the version of a view is 1 to {_MOST_VERSIONS}, not {version!r}")
         for topic, key, at in operator.sources:
+            check_plain_functions(f"the view {name!r}", key=key, at=at)
             if key is None and not topic.has_keys:
                 raise InvalidConfiguration(
                     f"the view {name!r} needs a key, and {topic!r} has none",
@@ -81,8 +83,6 @@ class View:
                 most=self.batch,
                 retry=Retry(attempts=1),  # A fold is pure: it would fail again.
                 start="earliest",
-                ordered=False,
-                concurrency=1,
             )
             for index, source in enumerate(operator.sources)
         )

@@ -1,0 +1,225 @@
+"""Rewinds, replays of dead letters, restored backups and wrong clocks. All times are virtual."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import pytest
+from mutation import mutate
+from simulation.topics.test_consumers import collect, declare, values, virtual
+from simulation.topics.test_effects_once import by_chance, slow
+from simulation.topics.virtual import FaultyCluster, simulate, until
+
+from coterie import CoterieError, Event, Retry, Transaction
+from coterie.engines.system import SystemClock
+from coterie.ports.store import Commit
+from coterie.runtime import read_all
+from coterie.topics import progress
+from coterie.topics.checkpoints import Checkpoint
+from coterie.topics.dead_letters import DeadLetters
+from coterie.topics.rewinding import Rewind, rewind
+
+DAY_S = 86400
+EVENTS = 30
+KINDS = ("transaction", "plain", "batch")
+
+
+@pytest.fixture(autouse=True)
+def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "MAX_EVENTS", 6)
+
+
+class Ledger:
+    """A group of some `kind` that appends each number to a list, unless the number is `poisoned`."""
+
+    def __init__(self, kind: str) -> None:
+        self.app, self.numbers, self.poisoned = declare(lambda number: str(number % 3))
+        self.lists = self.app.map("lists", list[int])
+        subscribe: Any = self.numbers.subscribe
+        if kind == "batch":
+            subscribe = partial(self.numbers.subscribe_many, most=4)
+        self.group = subscribe(group="audit", retry=Retry(attempts=2))(getattr(self, kind))
+
+    async def work(self, number: int) -> None:
+        await asyncio.sleep(random.choice((0,) * 12 + (0.1, 0.1, 2.1)))
+        assert number not in self.poisoned
+
+    async def transaction(self, number: int, txn: Transaction) -> None:
+        await self.work(number)
+        txn.put(self.lists, "all", [*await txn.get(self.lists, "all", []), number])
+
+    async def batch(self, numbers: Sequence[int], txn: Transaction) -> None:
+        for number in numbers:
+            await self.transaction(number, txn)
+
+    async def plain(self, number: int) -> None:
+        await self.work(number)
+        await self.lists.update("all", lambda seen: [*seen, number], default=[])
+        await self.work(number)
+
+    async def settled(self, cluster: FaultyCluster) -> list[int]:
+        """End the faults, and return the list once the group has nothing left to do."""
+
+        async def idle() -> bool:
+            return not await self.group.lag()
+
+        cluster.fault = lambda _: None
+        await asyncio.sleep(12)  # For late writes, and the sweep of the outbox.
+        await until(idle)
+        return await self.lists.get("all", [])
+
+
+async def rewind_under_faults(kind: str) -> None:
+    ledger, offset = Ledger(kind), random.randrange(EVENTS)
+    async with FaultyCluster(ledger.app) as cluster:
+        operator = cluster.nodes[0].runtime
+        await cluster.add()
+        await ledger.numbers.publish_many(range(EVENTS))
+        write, before = cluster.write, list[int]()
+
+        async def write_noting_the_rewind(node: str, what: str, apply: Any) -> int:
+            if asyncio.current_task() is not task:
+                return await write(node, what, apply)
+            (entry,) = await read_all(cluster.store, "post/map/") or (None,)
+            before[:] = ledger.lists.codec.decode(entry.value) if entry else ()
+            return int(await apply())
+
+        task = asyncio.current_task()
+        cluster.write = write_noting_the_rewind  # type: ignore[method-assign]
+        cluster.fault = lambda _: by_chance(0)
+        await asyncio.sleep(random.uniform(0, 5))
+        await rewind(operator, ledger.group, Rewind(0, offset, 0))
+        await asyncio.sleep(8)
+        after = (await ledger.settled(cluster))[len(before) :]
+    expected = [number for number in range(EVENTS) if number >= offset or number not in before]
+    assert sorted(after, key=lambda each: each % 3) == sorted(expected, key=lambda each: each % 3)
+
+
+async def replay_under_faults(kind: str) -> None:
+    ledger = Ledger(kind)
+    ledger.poisoned += range(0, EVENTS, 4)
+    async with FaultyCluster(ledger.app, nodes=2) as cluster:
+        await ledger.numbers.publish_many(range(EVENTS))
+        await ledger.settled(cluster)
+        await asyncio.sleep(1)
+        ledger.poisoned.clear()
+        letters = DeadLetters(cluster.nodes[0].runtime, ledger.numbers)
+
+        async def operator() -> None:
+            while found := [each async for each in letters.open()]:
+                with suppress(CoterieError):
+                    await letters.replay(random.choice(found))
+
+        cluster.fault = lambda _: by_chance(0)
+        await asyncio.gather(operator(), operator(), asyncio.sleep(8))
+        assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("scenario", [rewind_under_faults, replay_under_faults])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=slow)], ids=["one", "more"])
+def test_events_are_repeated_exactly_once(scenario: Any, kind: str, seeds: range) -> None:
+    for seed in seeds:
+        simulate(partial(scenario, kind), seed)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("scenario", "function", "old", "new"),
+    [
+        (rewind_under_faults, rewind, "(owner,)", "()"),
+        (rewind_under_faults, Checkpoint.load, "cursor.rewound is not None", "False"),
+        (replay_under_faults, DeadLetters._resolve, "(Check(marker, ABSENT),)", "()"),
+    ],
+)
+def test_a_broken_replay_is_caught(
+    scenario: Any, function: Any, old: str, new: str, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(function, "__code__", function.__code__)
+    mutate(function, old, new)
+    with pytest.raises(AssertionError):  # noqa: PT012
+        for seed in range(40):
+            simulate(partial(scenario, "transaction"), seed)
+
+
+@virtual
+async def test_a_replayed_dead_letter_has_all_headers_of_its_event() -> None:
+    app, numbers, _ = declare()
+    headers = {"trace": "abc", "topic": "sport", "attempts": "many", "coterie-omitted": "no", "id": "7"}
+    seen: list[Event[int]] = []
+
+    @numbers.subscribe_events(group="mail", retry=Retry(attempts=1))
+    async def fail(event: Event[int]) -> None:
+        seen.append(event)
+        raise ValueError("no")
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish(1, headers=headers)
+        letters = DeadLetters(cluster.nodes[0].runtime, numbers)
+        for _ in range(3):
+            await asyncio.sleep(2)
+            (letter,) = [each async for each in letters.open()]
+            await letters.replay(letter)
+    assert [list(each.headers.items()) for each in seen[:3]] == [list(headers.items())] * 3
+
+
+@virtual
+async def test_no_new_event_is_taken_for_a_duplicate_when_the_store_is_older_than_the_log() -> None:
+    app, numbers, _ = declare()
+    events = collect(numbers)
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish(1, id="first")
+        await until(lambda: events)
+        await cluster.nodes.pop().close()
+        entries = await read_all(cluster.store, "post/topic/")
+        await cluster.store.commit(Commit((), tuple(each.key for each in entries)))
+        await cluster.add()
+        await numbers.publish(2, id="second")
+        await until(lambda: 2 in values(events), 10)
+
+
+class WrongClock(SystemClock):
+    ahead_s = 0.0
+
+    def time(self) -> float:
+        return time.time() + self.ahead_s
+
+
+class SkewedCluster(FaultyCluster):
+    """The nodes have another clock than the engine."""
+
+    async def _open_engine(self) -> None:
+        await super()._open_engine()
+        self._clock = self.clock = WrongClock()
+
+
+@virtual
+async def test_a_node_whose_clock_is_ahead_deletes_no_event_early() -> None:
+    app, numbers, _ = declare(retention_s=100)
+    async with SkewedCluster(app) as cluster:
+        cluster.clock.ahead_s = DAY_S
+        await numbers.publish(1)
+        await asyncio.sleep(90)
+        assert (await cluster.log.bounds("post.numbers", 0)).first == 0
+        cluster.clock.ahead_s = 0
+        await asyncio.sleep(90)
+        assert (await cluster.log.bounds("post.numbers", 0)).first == 1
+
+
+@virtual
+async def test_a_clock_that_was_ahead_delays_no_later_event() -> None:
+    app, numbers, _ = declare(lambda _: "all")
+    events = collect(numbers)
+    async with SkewedCluster(app) as cluster:
+        cluster.clock.ahead_s = DAY_S
+        await numbers.publish(0, id="early")
+        await until(lambda: events)
+        cluster.clock.ahead_s = 0
+        await asyncio.gather(*(numbers.publish(number, after_s=1) for number in range(1, 9)))
+        await until(lambda: values(events) == list(range(9)), 10)
