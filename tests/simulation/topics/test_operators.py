@@ -1,9 +1,16 @@
-"""Rewinds, replays of dead letters, restored backups and wrong clocks. All times are virtual."""
+"""Rewinds, replays of dead letters, moves, restored backups and wrong clocks. All times are virtual."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import operator
+from datetime import UTC, datetime
+from unit.topics.test_moved_topics import node
+from coterie import Tumbling
+from coterie.engines.memory.engine import MemoryEngine
+from coterie.node import NodeConfig
+from coterie.node.data import EngineData, import_data
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -78,7 +85,7 @@ class Ledger:
 async def rewind_under_faults(kind: str) -> None:
     ledger, offset = Ledger(kind), random.randrange(EVENTS)
     async with FaultyCluster(ledger.app) as cluster:
-        operator = cluster.nodes[0].runtime
+        runtime = cluster.nodes[0].runtime
         await cluster.add()
         await ledger.numbers.publish_many(range(EVENTS))
         write, before = cluster.write, list[int]()
@@ -94,7 +101,7 @@ async def rewind_under_faults(kind: str) -> None:
         cluster.write = write_noting_the_rewind  # type: ignore[method-assign]
         cluster.fault = lambda _: by_chance(0)
         await asyncio.sleep(random.uniform(0, 5))
-        await rewind(operator, ledger.group, Rewind(0, offset, 0))
+        await rewind(runtime, ledger.group, Rewind(0, offset, 0))
         await asyncio.sleep(8)
         after = (await ledger.settled(cluster))[len(before) :]
     expected = [number for number in range(EVENTS) if number >= offset or number not in before]
@@ -111,13 +118,13 @@ async def replay_under_faults(kind: str) -> None:
         ledger.poisoned.clear()
         letters = DeadLetters(cluster.nodes[0].runtime, ledger.numbers)
 
-        async def operator() -> None:
+        async def replay_all() -> None:
             while found := [each async for each in letters.open()]:
                 with suppress(CoterieError):
                     await letters.replay(random.choice(found))
 
         cluster.fault = lambda _: by_chance(0)
-        await asyncio.gather(operator(), operator(), asyncio.sleep(8))
+        await asyncio.gather(replay_all(), replay_all(), asyncio.sleep(8))
         assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
 
 
@@ -223,3 +230,36 @@ async def test_a_clock_that_was_ahead_delays_no_later_event() -> None:
         cluster.clock.ahead_s = 0
         await asyncio.gather(*(numbers.publish(number, after_s=1) for number in range(1, 9)))
         await until(lambda: values(events) == list(range(9)), 10)
+
+
+@virtual
+async def test_parked_keys_and_open_windows_survive_a_move_to_another_engine() -> None:
+    app, numbers, seen = declare(lambda number: str(number % 3))
+    sums, closed, stuck = app.map("sums", int), app.topic("closed", int, partitions=1), {1}
+    app.view(
+        numbers, into=sums, fold=operator.add, initial=0, key=lambda _: "all", window=Tumbling(60),
+        at=lambda _: datetime(2000, 1, 1, tzinfo=UTC), then=lambda txn, _, total: txn.publish(closed, total),
+    )
+    results = collect(closed)
+
+    @numbers.subscribe(group="audit", dead_letter=False)
+    async def audit(number: int) -> None:
+        assert number not in stuck
+        seen.append(number)
+
+    async with FaultyCluster(app) as old:
+        await numbers.publish(EVENTS, after_s=20)
+        for number in range(EVENTS):
+            await numbers.publish(number, id=str(number))
+        await asyncio.sleep(5)
+        assert (await numbers.binding().backlog(audit.name, 0)).cursor.parked
+        await old.nodes.pop().close()
+        await asyncio.sleep(5)
+        stuck.clear()
+        new = MemoryEngine(clock=SystemClock())
+        data = partial(EngineData, "post", NodeConfig())
+        await import_data(data(old.store, old.log), data(new.store, new.log))
+    async with node(new, app):
+        await until(lambda: results)
+    assert values(results) == [sum(range(EVENTS + 1))]
+    assert sorted(seen, key=lambda each: each % 3) == sorted(range(EVENTS + 1), key=lambda each: each % 3)

@@ -50,9 +50,9 @@ async def publish_three(txn: Transaction, first: int) -> None:
 
 
 @asynccontextmanager
-async def node(engine: Engine) -> AsyncIterator[Node]:
+async def node(engine: Engine, app: App = app) -> AsyncIterator[Node]:
     assert engine.store is not None
-    store = await serve_moved(engine.store, "shop")
+    store = await serve_moved(engine.store, app.name)
     running = Node(
         app,
         NodeConfig(name="shop", listen="memory:0", http="off", lease_s=0.5),
@@ -60,7 +60,7 @@ async def node(engine: Engine) -> AsyncIterator[Node]:
             clock=SystemClock(),
             entropy=SystemEntropy(),
             store=store,
-            log=await serve_moved_log(engine.log, store, "shop"),
+            log=await serve_moved_log(engine.log, store, app.name),
             wire=MemoryNetwork().wire("shop"),
             engines=(engine,),
         ),
