@@ -127,7 +127,7 @@ class ExternalLog:
                 self._secret = entry.value
                 return
             with suppress(Conflict):  # Another node was first.
-                put = Put(key, ports.entropy.identifier().encode())
+                put = Put(key, ports.entropy.secret(32))
                 await ports.store.commit(Commit((put,), (), (Check(key, ABSENT),)))
 
     def _signed(self, partition: int, record: Record, name: str, text: str) -> str:

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from ..errors import NotFound
 from ..ports.log import Segment
+from .appending import size_of
 from .handling import Handler
 from .progress import MAX_BYTES, Progress
 from .publishing import Publisher
@@ -106,7 +107,7 @@ class Fetcher:
         """Read a segment. The Log limits reads by count, so the size of these events sets the next limit."""
         segment = await self._log.read(*self._where, offset, limit=self._limit)
         if segment.records:
-            largest = max([len(each.record.value) for each in segment.records])
+            largest = max([size_of(each.record) for each in segment.records])
             self._limit = min(_MAX_READ, 1 + MAX_BYTES // 2 // (1 + largest))
         return segment
 

@@ -27,6 +27,7 @@ _MEASURE_AFTER = 0.1
 _FULL_S = 0.5
 """How often a full outbox is measured."""
 _PAGE = 250
+_WAKE_S = 1.0
 _MAX_DELAY_S = 10 * 366 * 86400.0
 
 
@@ -49,12 +50,16 @@ class Outbox:
         runtime.control.serve(f"relay {topic}", int, self._woken)
 
     async def close(self) -> None:
-        """Stop the work in the background."""
+        """Stop the work in the background. A caller first wakes the relays: it may just have published."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_WAKE_S):
+                while self._waking and not self._runtime.node:  # noqa: ASYNC110 - once, at the exit
+                    await asyncio.sleep(0.005)
         await self._background.stop()
 
     def put(self, partition: int, record: Record, after_s: float, id_: str) -> Put:
         """Return the write that publishes a record. Raises `Overloaded` if the outbox is full."""
-        if not isinstance(after_s, int | float) or not 0 <= after_s <= _MAX_DELAY_S:
+        if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
             raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
         ports = self._runtime.ports
         unique = ports.entropy.identifier()
@@ -117,7 +122,7 @@ class Outbox:
                 for member in members.members:
                     if owner is not None and member.id.encode() == owner.value:
                         channel = runtime.channels[member.address]
-                        await ask(channel, f"relay {self._topic}", object, body=partition, timeout_s=1.0)
+                        await ask(channel, f"relay {self._topic}", object, body=partition, timeout_s=_WAKE_S)
         del self._waking[partition]
 
     async def _woken(self, partition: int) -> None:

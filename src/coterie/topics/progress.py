@@ -15,6 +15,7 @@ import msgspec
 
 from ..codec import record_decoder
 from ..ports.log import Segment, Stored
+from .appending import size_of
 from .events import ONLY, header, number_of
 
 __all__ = ["Cursor", "Lane", "Parked", "Progress", "read_cursor"]
@@ -156,7 +157,7 @@ class Progress:
             return
         record = event.record
         self.count += 1
-        self._bytes += len(record.value)
+        self._bytes += size_of(record)
         key = (self._by_key and record.key) or (-1 if self._one_lane else event.offset)
         lane = self._lanes.get(key)
         if lane is None:
@@ -181,7 +182,7 @@ class Progress:
     def done(self, lane: Lane) -> None:
         """Note that the first event of a lane is done."""
         self.count -= 1
-        self._bytes -= len(lane.events.pop(0).record.value)
+        self._bytes -= size_of(lane.events.pop(0).record)
         if lane.alone:
             lane.alone -= 1
             lane.failures = lane.outages = 0
@@ -215,7 +216,7 @@ class Progress:
                 self.parked[key] = Parked(waiting[0].offset, rest.count + len(waiting), first - 1)
                 self.begun_below = max(self.begun_below, waiting[-1].offset + 1)
                 self.count -= len(waiting)
-                self._bytes -= sum(len(each.record.value) for each in waiting)
+                self._bytes -= sum(size_of(each.record) for each in waiting)
                 del lane.events[lane.staged + 1 :]
 
     def resume_at(self) -> int | None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from ..background import Background
 from ..errors import InvalidArgument
 from ..ports.log import Segment, Stored
+from .appending import size_of
 from .events import ONLY, Event, event_of, header, number_of
 from .outages import OUTAGES
 from .positions import Start, start_of
@@ -86,7 +87,7 @@ class Tail(Generic[E]):
         self._publisher = publisher
         self._readers: list[Reader[E]] = []
         self._largest = 1
-        """The bytes of the largest recent value. It halves with each read, so that pages grow again."""
+        """The bytes of the largest recent record. It halves with each read, so that pages grow again."""
         self._background = Background(random)
 
     async def positions(self, start: Start) -> list[Position]:
@@ -167,7 +168,7 @@ class Tail(Generic[E]):
     async def _read(self, partition: int, offset: int) -> tuple[Segment, int]:
         log, name = self._publisher.log, self._publisher.name
         segment = await log.read(name, partition, offset, limit=self._page_size)
-        self._largest = max([1 + self._largest // 2, *(len(each.record.value) for each in segment.records)])
+        self._largest = max([1 + self._largest // 2, *(size_of(each.record) for each in segment.records)])
         if segment.records and segment.records[0].offset == offset:
             return segment, 0
         first = (await log.bounds(name, partition)).first  # Offsets can also have gaps without a loss.

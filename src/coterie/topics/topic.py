@@ -56,7 +56,7 @@ class Topic(Generic[E]):
             raise InvalidConfiguration(
                 f"the topic {name!r} must have 1 to {_MOST_PARTITIONS} partitions, not {partitions!r}"
             )
-        if not isinstance(retention_s, int | float) or not 1 <= retention_s < float("inf"):
+        if not issubclass(type(retention_s), int | float) or not 1 <= retention_s < float("inf"):
             raise InvalidConfiguration(
                 f"the topic {name!r} keeps events for 1 s or more, not {retention_s!r}"
             )

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import operator
-from datetime import UTC, datetime
-from unit.topics.test_moved_topics import node
-from coterie import Tumbling
-from coterie.engines.memory.engine import MemoryEngine
-from coterie.node import NodeConfig
-from coterie.node.data import EngineData, import_data
+import random
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -22,9 +17,13 @@ from mutation import mutate
 from simulation.topics.test_consumers import collect, declare, values, virtual
 from simulation.topics.test_effects_once import by_chance, slow
 from simulation.topics.virtual import FaultyCluster, simulate, until
+from unit.topics.test_moved_topics import node
 
-from coterie import CoterieError, Event, Retry, Transaction
+from coterie import CoterieError, Event, Retry, Transaction, Tumbling
+from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.system import SystemClock
+from coterie.node import NodeConfig
+from coterie.node.data import EngineData, import_data
 from coterie.ports.store import Commit
 from coterie.runtime import read_all
 from coterie.topics import progress
@@ -237,8 +236,14 @@ async def test_parked_keys_and_open_windows_survive_a_move_to_another_engine() -
     app, numbers, seen = declare(lambda number: str(number % 3))
     sums, closed, stuck = app.map("sums", int), app.topic("closed", int, partitions=1), {1}
     app.view(
-        numbers, into=sums, fold=operator.add, initial=0, key=lambda _: "all", window=Tumbling(60),
-        at=lambda _: datetime(2000, 1, 1, tzinfo=UTC), then=lambda txn, _, total: txn.publish(closed, total),
+        numbers,
+        into=sums,
+        fold=operator.add,
+        initial=0,
+        key=lambda _: "all",
+        window=Tumbling(60),
+        at=lambda _: datetime(2000, 1, 1, tzinfo=UTC),
+        then=lambda txn, _, total: txn.publish(closed, total),
     )
     results = collect(closed)
 

@@ -6,17 +6,20 @@ import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from coterie import App, Event, InvalidArgument, Transaction
 from coterie.errors import InvalidConfiguration
+from coterie.node import Node, NodeConfig, connect
 from coterie.node.moved_log import original
 from coterie.ports.log import Record, Stored
 from coterie.testing import Cluster
 from coterie.topics import Json
 from coterie.topics.events import encode, event_of
+from coterie.topics.progress import Cursor, Progress
 
 
 async def plain(number: int, region: str = "eu", **options: int) -> None: ...
@@ -112,3 +115,28 @@ async def test_one_odd_event_neither_stops_nor_slows_the_readers() -> None:
             if event.value.text == "last":
                 break
         assert publisher.tail._page_size > 100
+
+
+def test_headers_count_towards_the_memory_of_a_consumer() -> None:
+    progress = Progress(Cursor(0))
+    for offset in range(10):
+        progress.add(Stored(offset, Record(b"", "", (("padding", "x" * 900_000),)), 0))
+    assert progress.load > 1
+
+
+async def test_a_script_wakes_the_relay_before_it_exits(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("coterie.topics.relay._SWEEP_S", 3600)
+    monkeypatch.setattr("coterie.topics.relay._TRIM_S", 3600)
+    monkeypatch.setattr("coterie.topics.outbox._WAKE_S", 60)
+    app, seen, url = App("shop"), asyncio.Queue[int](), f"sqlite:///{tmp_path}/shop.db"
+    orders = app.topic("orders", int, partitions=1)
+    orders.subscribe(group="note")(seen.put)
+    node = Node(app, NodeConfig(engine=url, http="off", lease_s=60))
+    await node.start()
+    try:
+        for number in range(3):
+            async with connect(app, engine=url):
+                await orders.publish(number, id=str(number))
+            assert await asyncio.wait_for(seen.get(), 60) == number
+    finally:
+        await node.close()
