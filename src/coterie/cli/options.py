@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import pwd
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -18,6 +19,7 @@ from ..coordination import Coordination
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..node import Connection, NodeConfig, connect
 from ..ports import Store, mask_url
+from ..runtime import Runtime
 from ..runtime.config import Setting, resolve
 from .output import echo
 from .program import program_error
@@ -42,6 +44,7 @@ __all__ = [
     "seconds",
     "target",
     "with_coordination",
+    "with_runtime",
 ]
 
 SOURCE_VARIABLE = "COTERIE_SOURCE"
@@ -49,6 +52,22 @@ SOURCE_VARIABLE = "COTERIE_SOURCE"
 
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
+
+_UNAUDITED = {"list", "status", "verify"}
+_AUDITED_PARAMETERS = (
+    "name",
+    "method",
+    "key",
+    "prefix",
+    "run",
+    "paths",
+    "id",
+    "ids",
+    "group",
+    "roles",
+    "tenant",
+)
+"""What the audit log shows of a command. Values and URLs are left out, since they may hold secrets."""
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -228,6 +247,7 @@ async def connected(
             async with asyncio.timeout(_CONNECT_S):
                 connecting = connect(app, config=config, timeout_s=timeout_s)
                 connection = await stack.enter_async_context(connecting)
+                await _audit(connection.runtime)
         except TimeoutError:
             raise Unavailable(
                 f"{place_of(app, config)} does not answer",
@@ -235,6 +255,35 @@ async def connected(
                 outcome=Outcome.NOT_APPLIED,
             ) from None
         yield connection
+
+
+async def _audit(runtime: Runtime) -> None:
+    """Record the running command. Once a log exists, a copy of the program without rules cannot avoid it."""
+    context = click.get_current_context(silent=True)
+    if context is None or context.command.name in _UNAUDITED:
+        return
+    from ..security.audit import START, AuditLog
+
+    log = AuditLog(runtime)
+    if runtime.operations.authorizer is None and await log.head() == START:
+        return
+    try:
+        user = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:  # As in many containers.
+        user = str(os.getuid())
+    given = {name: value for name in _AUDITED_PARAMETERS if (value := context.params.get(name))}
+    detail = " ".join(f"{k}={','.join(map(str, v)) if isinstance(v, tuple) else v}" for k, v in given.items())
+    await log.append("run", context.command_path, detail, who=f"operator:{user}@{os.uname().nodename}")
+
+
+def with_runtime(app: App, config: NodeConfig, body: Callable[[Runtime], Awaitable[T]]) -> T:
+    """Connect to the app's engine and return the result of `body`. No node has to run."""
+
+    async def run() -> T:
+        async with connected(app, config) as connection:
+            return await body(connection.runtime)
+
+    return run_async(run())
 
 
 async def with_coordination(

@@ -3,22 +3,34 @@
 from __future__ import annotations
 
 import hmac
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
 from .config import GatewayConfig
-from .exchange import ResponseHeaders
+from .exchange import Exchange, ResponseHeaders
 from .problems import HttpError
 from .request import Headers
 
-__all__ = ["Access"]
+if TYPE_CHECKING:
+    from ..runtime.rules import Action
+
+__all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 """Health checks send no token. Their answers hold no secret."""
+_PREFLIGHT = [
+    (
+        b"access-control-allow-headers",
+        b"authorization, content-type, coterie-timeout, idempotency-key, traceparent",
+    ),
+    (b"access-control-max-age", b"600"),
+]
+_EXPOSED = [(b"access-control-expose-headers", b"retry-after, www-authenticate")]
 
 
 class Access:
-    """Decides whether a request may go on.
+    """Decides whether a request may proceed.
 
     Every web page that a user opens can send requests to a node on the same machine. So without a token a
     request is refused if its browser says that it comes from another site (`Sec-Fetch-Site`, `Origin`), or if
@@ -30,16 +42,52 @@ class Access:
         hosts = config.trusted_hosts
         self._hosts = None if hosts is None else frozenset(host.lower() for host in hosts)
         self._same_site_only = not config.token and not config.allow_cross_site
-        self._origins = frozenset(origin.encode() for origin in config.topic_origins)
+        self._token = config.token
+        self._origins = frozenset(origin.encode() for origin in config.origins)
+        self._topic_origins = self._origins | {origin.encode() for origin in config.topic_origins}
 
-    def check(self, method: str, path: str, headers: Headers) -> None:
-        """Raise `HttpError` with 401 or 403, or `PermissionDenied`, unless the request may go on."""
+    async def check(self, exchange: Exchange) -> bool:
+        """Authenticate a request. Return false if this has answered it already.
+
+        Raises `HttpError` with 401, or `PermissionDenied`.
+        """
+        if self._answers_preflight(exchange):
+            await exchange.respond(204, [], b"")
+            return False
+        headers = exchange.headers
+        from_page = b"origin" in headers or b"sec-fetch-site" in headers
+        if self._same_site_only and from_page and not self._is_allowed_origin(exchange):
+            check_same_site(exchange.method, headers, "set a token, or add its origin to [gateway] origins")
+        if self._token and exchange.path not in OPEN_PATHS:
+            await self.authenticate(exchange)
+        return True
+
+    def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
+        """Raise unless the sender may do this. With a `key`, the condition of the rule is checked too.
+
+        Without principals, whoever is let in may do everything.
+        """
+
+    async def ticket_key(self) -> str:
+        """Return the key that signs tickets."""
+        return self._token
+
+    def _is_allowed_origin(self, exchange: Exchange) -> bool:
+        return exchange.headers.get(b"origin") in self._origins
+
+    def _answers_preflight(self, exchange: Exchange) -> bool:
+        """Check the host, add the CORS headers, and return whether they are all that was asked for."""
         if self._hosts is not None:
-            self._check_host(headers)
-        if self._same_site_only and (b"origin" in headers or b"sec-fetch-site" in headers):
-            _check_same_site(method, headers, "set a token, or allow_cross_site if any page may call")
-        if path not in OPEN_PATHS:
-            self.check_token(headers)
+            self._check_host(exchange.headers)
+        if not self._origins:
+            return False
+        exchange.extra.append((b"vary", b"origin"))
+        if not self._is_allowed_origin(exchange):
+            return False
+        preflight = exchange.method == "OPTIONS" and b"access-control-request-method" in exchange.headers
+        exchange.extra.append((b"access-control-allow-origin", exchange.headers[b"origin"]))
+        exchange.extra += _PREFLIGHT if preflight else _EXPOSED
+        return preflight
 
     def check_origin(self, headers: Headers) -> ResponseHeaders:
         """Raise `PermissionDenied` unless the page may follow topics; return the CORS headers that it needs.
@@ -48,9 +96,9 @@ class Access:
         """
         if self._hosts is not None:
             self._check_host(headers)
-        if (origin := headers.get(b"origin", b"")) in self._origins:
+        if (origin := headers.get(b"origin", b"")) in self._topic_origins:
             return [(b"access-control-allow-origin", origin), (b"vary", b"origin")]
-        _check_same_site("GET", headers, "add its origin to topic_origins")
+        check_same_site("GET", headers, "add its origin to topic_origins")
         return []
 
     def _check_host(self, headers: Headers) -> None:
@@ -62,21 +110,22 @@ class Access:
                 hint="use 127.0.0.1 or localhost, or add the name to trusted_hosts, or set a token",
             )
 
-    def check_token(self, headers: Headers) -> None:
+    async def authenticate(self, exchange: Exchange) -> None:
         """Raise a 401 if the node has a token and the request does not have it."""
         if not self._authorization:
             return
-        given = headers.get(b"authorization")
+        given = exchange.headers.get(b"authorization")
         if given is None:
-            raise _unauthorized("this needs a token", b"Bearer")
+            raise unauthorized("this needs a token", b"Bearer")
         scheme, _, rest = given.partition(b" ")
         # The scheme may be in upper or lower case. The comparison takes constant time.
         canonical = b"Bearer " + rest.strip() if scheme.lower() == b"bearer" else given
         if not hmac.compare_digest(canonical, self._authorization):
-            raise _unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
+            raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
 
 
-def _unauthorized(message: str, challenge: bytes) -> HttpError:
+def unauthorized(message: str, challenge: bytes) -> HttpError:
+    """Return a 401."""
     return HttpError(
         401,
         message,
@@ -85,7 +134,8 @@ def _unauthorized(message: str, challenge: bytes) -> HttpError:
     )
 
 
-def _check_same_site(method: str, headers: Headers, hint: str) -> None:
+def check_same_site(method: str, headers: Headers, hint: str) -> None:
+    """Raise `PermissionDenied` if a browser says that a page of another origin made the request."""
     if method == "GET" and headers.get(b"sec-fetch-dest") == b"document":
         return  # A user has followed a link. The page with the link cannot read the answer.
     site = headers.get(b"sec-fetch-site", b"none")

@@ -12,11 +12,13 @@ from contextlib import suppress
 
 import msgspec
 
-from ..errors import NotFound, Overloaded, TooLarge, most_similar
+from ..context import Metadata
+from ..errors import InvalidConfiguration, NotFound, Overloaded, TooLarge, most_similar
 from ..ports import Clock
+from ..runtime import Runtime
 from ..services.spec import MethodSpec
 from ..telemetry import Counter, Family, Histogram, gauge
-from .access import Access
+from .access import OPEN_PATHS, Access
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
@@ -43,24 +45,35 @@ logger: logging.Logger = logging.getLogger("coterie.gateway")
 
 
 def create_asgi(
-    backend: Backend, config: GatewayConfig | None = None, *, clock: Clock | None = None
+    backend: Backend,
+    config: GatewayConfig | None = None,
+    *,
+    clock: Clock | None = None,
+    runtime: Runtime | None = None,
 ) -> Gateway:
     """Return an ASGI app that serves `backend`, to be mounted or run by any ASGI server.
 
     It does not start or stop the backend, which must be running when a request comes. Latencies are measured
-    with `clock`, or else with the event loop's, which may be a thousand times coarser.
+    with `clock`, or else with the event loop's, which may be a thousand times coarser. The backend's
+    `runtime` is needed if the configuration has principals.
     """
-    return Gateway(backend, config or GatewayConfig(), clock)
+    return Gateway(backend, config or GatewayConfig(), clock, runtime)
 
 
 class Gateway:
     """An ASGI app that turns requests into calls of a backend; docs/http.md has the mapping."""
 
-    def __init__(self, backend: Backend, config: GatewayConfig, clock: Clock | None = None) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        config: GatewayConfig,
+        clock: Clock | None = None,
+        runtime: Runtime | None = None,
+    ) -> None:
         self._backend = backend
         self._monotonic = _loop_time if clock is None else clock.monotonic
         self._config = config
-        self._access = Access(config)
+        self._access = _access(config, runtime)
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
             for service in backend.services.values()
@@ -143,16 +156,22 @@ class Gateway:
             await self.topics.answer(exchange, guard, receive)
             return
         self._admit(guard)
-        self._access.check(exchange.method, exchange.path, headers)
+        if not await self._access.check(exchange):
+            return
         if exchange.websocket:
             raise NotFound("there is no WebSocket at this path", hint=f"topics have one at {TOPICS}NAME")
         if method is None:
             await self._page(exchange)
             return
+        self._access.authorize(exchange, "call", method.target)
         if exchange.method != "POST":
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
         timeout_s, call_metadata = timeout(headers, method, self._config), metadata(headers)
+        if exchange.principal is not None:
+            call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
+            if method.streaming:
+                timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
         body = await read_body(receive, headers, self._config.max_body_bytes)
         given = arguments(method, headers, body)
         guard.called(timeout_s, watch_now=method.streaming)
@@ -165,6 +184,10 @@ class Gateway:
         await exchange.respond(200, JSON, method.result.encode_json(result))
 
     async def _page(self, exchange: Exchange) -> None:
+        anonymous = exchange.principal is not None and not exchange.principal.name
+        # The hint of a 404 names methods, so anonymous callers get it only if they may see the index.
+        if exchange.path not in OPEN_PATHS and (anonymous or exchange.path in self._pages):
+            self._access.authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")
         if exchange.path not in self._pages:
             raise self._no_such_path(exchange.path)
         if exchange.method not in {"GET", "HEAD"}:
@@ -215,6 +238,16 @@ class Gateway:
         self._requests.add((*labels, str(exchange.status)))
         if method is not None or exchange.stream is None:  # How long a client follows a topic is no latency.
             self._latency.observe(labels, seconds)
+
+
+def _access(config: GatewayConfig, runtime: Runtime | None) -> Access:
+    if not config.has_principals:
+        return Access(config)
+    if runtime is None:
+        raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")
+    from .authentication import AuthenticatingAccess
+
+    return AuthenticatingAccess(config, runtime)
 
 
 def _loop_time() -> float:

@@ -10,10 +10,50 @@ import msgspec
 
 from ..errors import InvalidConfiguration
 
-__all__ = ["LOOPBACK_HOSTS", "GatewayConfig"]
+__all__ = ["LOOPBACK_HOSTS", "GatewayConfig", "OidcConfig", "is_secure_url"]
 
 LOOPBACK_HOSTS: tuple[str, ...] = ("localhost", "127.0.0.1", "[::1]")
 """The host names under which a browser may call a node that has no token."""
+
+_ALGORITHMS = (
+    *(f"{kind}{bits}" for kind in ("RS", "PS", "ES") for bits in (256, 384, 512)),
+    "Ed25519",
+    "EdDSA",
+)
+
+
+def is_secure_url(url: str) -> bool:
+    """Return whether nobody on the network can tamper with what is fetched from `url`."""
+    return re.match(r"https://[^/]|http://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?(/|$)", url) is not None
+
+
+class OidcConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The table `[gateway.oidc]`: whose tokens the gateway accepts. See docs/permissions.md."""
+
+    issuer: str
+    audience: str
+    jwks_url: str = ""
+    """Where the issuer publishes its keys; by default, its discovery document says."""
+    algorithms: tuple[str, ...] = ("RS256", "ES256")
+    name_claim: str = "sub"
+    groups_claim: str = "groups"
+    tenant_claim: str = ""
+    client_id: str = ""
+    """For browser logins, together with `redirect_url`."""
+    redirect_url: str = ""
+    scope: str = "openid email profile"
+
+    def __post_init__(self) -> None:
+        if not all(map(is_secure_url, (self.issuer, self.jwks_url or self.issuer))):
+            raise InvalidConfiguration("[gateway.oidc] issuer and jwks_url must start with https://")
+        if not self.audience:
+            raise InvalidConfiguration("[gateway.oidc] audience must not be empty")
+        if not self.algorithms or set(self.algorithms).difference(_ALGORITHMS):
+            raise InvalidConfiguration(f"[gateway.oidc] algorithms must be some of {', '.join(_ALGORITHMS)}")
+        if self.client_id and not self.redirect_url.endswith("/login/callback"):
+            raise InvalidConfiguration(
+                "[gateway.oidc] client_id needs redirect_url = https://HOST/login/callback"
+            )
 
 
 class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -28,6 +68,22 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     token then allows only those of this machine, so that no web page can reach it by DNS rebinding."""
     allow_cross_site: bool = False
     """Whether a web page of another origin may call a node that has no token."""
+    origins: tuple[str, ...] = ()
+    """Other origins whose web pages may call with a bearer token (CORS), such as `https://shop.example`."""
+    oidc: OidcConfig | None = None
+    """The identity provider whose bearer tokens are accepted."""
+    api_keys: bool = False
+    """Whether the keys of `coterie api-keys` are accepted."""
+    login: bool = False
+    """Whether browsers can log in at `/login`."""
+    session_s: float = 8 * 3600.0
+    """How long a login lasts, in seconds."""
+    certificate: str = ""
+    """The PEM file with the certificate chain for HTTPS. It is loaded again when it changes."""
+    private_key: str = ""
+    """The PEM file with its key, unless `certificate` holds that too."""
+    client_ca: str = ""
+    """The PEM file with the authorities whose client certificates are accepted."""
     topics: tuple[str, ...] = ()
     """The topics that clients may follow at `/topics/NAME`."""
     topic_origins: tuple[str, ...] = ()
@@ -69,6 +125,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "stall_timeout_s",
             "keep_alive_s",
             "heartbeat_s",
+            "session_s",
         ):
             value = getattr(self, name)
             if not 0 < value <= 86400:
@@ -96,13 +153,25 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             )
         if " " in self.token:
             raise InvalidConfiguration("token must not hold a space")
-        for origin in self.topic_origins:
+        if (self.private_key or self.client_ca) and not self.certificate:
+            raise InvalidConfiguration("[gateway] private_key and client_ca need a certificate")
+        for origin in (*self.origins, *self.topic_origins):
             if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9._:\[\]-]+", origin):
                 raise InvalidConfiguration(
-                    f"topic_origins: {origin!r} is not an origin",
+                    f"[gateway] {origin!r} is not an origin",
                     hint="write scheme://host or scheme://host:port, in lower case and without a path",
                 )
         self.host_and_port()
+
+    @property
+    def has_principals(self) -> bool:
+        """Whether callers are told apart, so that the app's rules decide what each may do."""
+        return bool(self.oidc or self.api_keys or self.login or self.client_ca)
+
+    @property
+    def secured(self) -> bool:
+        """Whether callers have to authenticate."""
+        return bool(self.token) or self.has_principals
 
     def __repr__(self) -> str:
         return f"GatewayConfig({self.address!r})"  # Without the token, which must not get into a log.

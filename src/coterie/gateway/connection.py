@@ -19,7 +19,7 @@ from ..background import wait_at_most
 from ..errors import Overloaded
 from ..forks import own_descriptor, return_to_children
 from .app import Gateway
-from .exchange import DRAINS, TOPICS, ResponseHeaders
+from .exchange import DRAINS, PEER, TOPICS, ResponseHeaders
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
 from .request import Message, Scope
 
@@ -61,7 +61,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     def __init__(self, shared: Connections) -> None:
         self.shared = shared
         self._http = h11.Connection(h11.SERVER, shared.config.max_head_bytes)
-        self._read = bytearray(_READ_BYTES)
+        self._read = memoryview(bytearray(_READ_BYTES))  # asyncio's TLS writes to slices of it.
         self._request: _Request | None = None
         """The latest request."""
         self._upgraded: Callable[[bytes], None] | None = None
@@ -77,6 +77,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
+        self._peer = transport.get_extra_info("peercert")
         self._descriptor = own_descriptor(transport)
         shared, most = self.shared, self.shared.config.max_connections
         shared.open.add(self)
@@ -100,7 +101,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         self.writable.set()
 
-    def get_buffer(self, sizehint: int) -> bytearray:
+    def get_buffer(self, sizehint: int) -> memoryview:
         return self._read
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -158,6 +159,7 @@ class HttpConnection(asyncio.BufferedProtocol):
                 "there are too many connections", hint="try again later, or keep fewer connections open"
             )
         scope = _scope(head)
+        scope[PEER] = self._peer
         self._request = _Upgrade(self, scope, head) if _wants_websocket(scope) else _Request(self, scope)
         task = asyncio.create_task(self._request.run(self.shared.app))
         self.shared.tasks.add(task)
@@ -208,10 +210,15 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Whether a request is being answered."""
         return self._http.our_state in {h11.SEND_RESPONSE, h11.SEND_BODY}
 
+    def hang_up(self) -> None:
+        """Close the connection. Closing asyncio's TLS transport a second time would break its `abort`."""
+        if not self.transport.is_closing():
+            self.transport.close()
+
     def close_idle(self) -> None:
         """Close the connection unless a request is being answered."""
         if not self._busy:
-            self.transport.close()
+            self.hang_up()
 
     def sweep(self, now: float) -> None:
         """Close a connection that makes no progress. Called about once a second."""
@@ -227,7 +234,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         if now - self._phase_since < limit_s:
             return
         if phase[0] == "idle":
-            self.transport.close()
+            self.hang_up()
             return
         self.shared.overdue += 1
         if phase[0] == "head" and self._http.trailing_data[0]:
@@ -259,16 +266,17 @@ class HttpConnection(asyncio.BufferedProtocol):
         try:
             self.respond({"status": problem.status, "headers": headers}, body)
         except h11.LocalProtocolError:  # A response has begun, or the request was HEAD, which takes no body.
-            self.transport.close()
+            self.hang_up()
 
     def _close(self) -> None:
         if self._http.their_state in {h11.DONE, h11.MUST_CLOSE}:
-            self.transport.close()
+            self.hang_up()
             return
         # Closing a connection with unread bytes resets it, and the client would not get the answer. So only
         # this side is closed. Further bytes are dropped until the client closes its side, or `sweep` does.
         self._http.send(h11.ConnectionClosed())
-        self.transport.write_eof()
+        if self.transport.can_write_eof():  # TLS cannot.
+            self.transport.write_eof()
 
 
 class _Request:
@@ -313,7 +321,7 @@ class _Request:
         finally:
             if not self._finished:  # The client sees that the response is cut off.
                 self.finish()
-                self._connection.transport.close()
+                self._connection.hang_up()
 
     async def receive(self) -> Message:
         if not self._news.is_set():

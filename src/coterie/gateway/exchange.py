@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from http import HTTPStatus
 from typing import ClassVar
 
+from ..context import Principal
 from .problems import HttpError
 from .request import Headers, Scope, Send
 
@@ -13,6 +15,7 @@ __all__ = [
     "DRAINS",
     "JSON",
     "NDJSON",
+    "PEER",
     "SSE",
     "TOPICS",
     "Exchange",
@@ -28,6 +31,8 @@ JSON: ResponseHeaders = [(b"content-type", b"application/json")]
 TOPICS = "/topics/"
 DRAINS = "coterie.drains"
 """The ASGI extension by which the gateway's own server says that it ends streams when it shuts down."""
+PEER = "coterie.peer"
+"""Where the gateway's own server puts the verified client certificate in the ASGI scope."""
 _NORMAL, _TRY_AGAIN_LATER = 1000, 1013
 """Close codes of WebSocket."""
 
@@ -35,7 +40,20 @@ _NORMAL, _TRY_AGAIN_LATER = 1000, 1013
 class Exchange:
     """A request, and how much of its response was sent."""
 
-    __slots__ = ("_lock", "_send", "extra", "headers", "method", "path", "root", "scope", "status", "stream")
+    __slots__ = (
+        "_lock",
+        "_send",
+        "expires",
+        "extra",
+        "headers",
+        "method",
+        "path",
+        "principal",
+        "root",
+        "scope",
+        "status",
+        "stream",
+    )
 
     websocket: ClassVar[bool] = False
 
@@ -49,6 +67,10 @@ class Exchange:
         self.path: str = _below(self.root, scope["path"])
         self.extra: ResponseHeaders = []
         """Headers for the response, whether it is a result or an error."""
+        self.principal: Principal | None = None
+        """Who sent it, once `Access` has checked it; None for the app itself."""
+        self.expires: float = math.inf
+        """When its credential expires, in seconds since 1970."""
         self.status: int = 0
         """The status that was sent; 0 before that."""
         self.stream: StreamFormat | None = None

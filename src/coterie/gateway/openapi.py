@@ -35,7 +35,7 @@ def openapi(backend: Backend, config: GatewayConfig, root: str) -> dict[str, Any
     """Return the document as plain JSON values; `root` is the path under which the gateway is mounted."""
     methods = [method for service in backend.services.values() for method in service.methods.values()]
     schemas = _MethodSchemas(methods)
-    responses = _error_responses(backend.errors, secured=bool(config.token))
+    responses = _error_responses(backend.errors, secured=config.secured)
     document: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {
@@ -59,7 +59,7 @@ def openapi(backend: Backend, config: GatewayConfig, root: str) -> dict[str, Any
             "parameters": _parameters(config),
         },
     }
-    if config.token:
+    if config.secured:
         document["components"]["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
         document["security"] = [{"token": []}]
     # The defaults in the schemas may be of any type. Encoding and decoding makes them plain values.

@@ -15,6 +15,7 @@ import msgspec
 from ..errors import InvalidConfiguration
 from ..forks import keep_from_children, return_to_children
 from ..ports import Clock
+from ..runtime import Runtime
 from ..telemetry import Family, Sample, gauge
 from .app import Gateway
 from .backend import Backend
@@ -22,6 +23,7 @@ from .config import LOOPBACK_HOSTS, GatewayConfig
 
 if TYPE_CHECKING:
     from .connection import HttpConnection
+    from .https import Https
 
 __all__ = ["Connections", "HttpServer"]
 
@@ -55,16 +57,19 @@ class HttpServer:
     `start` it once, then `drain` and `close` it. `close` alone cuts off the requests under way.
     """
 
-    def __init__(self, backend: Backend, config: GatewayConfig, *, clock: Clock) -> None:
+    def __init__(
+        self, backend: Backend, config: GatewayConfig, *, clock: Clock, runtime: Runtime | None = None
+    ) -> None:
         self._config = config
         self._clock = clock
         self._bound: tuple[str, int] | None = None
-        if not config.token and config.trusted_hosts is None:
+        if not config.secured and config.trusted_hosts is None:
             config = msgspec.structs.replace(config, trusted_hosts=LOOPBACK_HOSTS)
-        self.gateway: Gateway = Gateway(backend, config, clock)
+        self.gateway: Gateway = Gateway(backend, config, clock, runtime)
         self.gateway.sources.append(self._collect)
         self._server: asyncio.Server | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._https: Https | None = None
         self._descriptor = -1
         self._closed = False
 
@@ -82,13 +87,17 @@ class HttpServer:
         Raises `InvalidConfiguration` when the address cannot be bound, or when other machines can reach it
         and there is no token.
         """
+        if self._config.certificate:
+            from .https import Https
+
+            self._https = Https(self._config, self._connection)
         listening = await self._bind()
         self._shared = Connections(self._config, self.gateway)
         self._tick()
         self._descriptor = listening.fileno()
         keep_from_children(self._descriptor)
         self._server = await asyncio.get_running_loop().create_server(
-            self._connection, sock=listening, backlog=_BACKLOG
+            lambda: self._https or self._connection(), sock=listening, backlog=_BACKLOG
         )
 
     def _connection(self) -> HttpConnection:
@@ -129,6 +138,8 @@ class HttpServer:
         self._shared.draining = True
         return_to_children(self._descriptor)
         self._server.close()
+        if self._https is not None:
+            await self._https.close()
         self.gateway.cancel_all()
         tasks = tuple(self._shared.tasks)
         if tasks:
@@ -176,6 +187,8 @@ class HttpServer:
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
         self._shared.time_s = self._clock.time()
+        if self._https is not None:
+            self._https.reload()
         now = loop.time()
         for connection in self._connections():
             connection.sweep(now)
@@ -209,7 +222,7 @@ class HttpServer:
                 f"the HTTP address {address}: there is no host {host!r}: {error}"
             ) from error
         family, kind, protocol, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
-        if not self._config.token and not ipaddress.ip_address(target[0]).is_loopback:
+        if not self._config.secured and not ipaddress.ip_address(target[0]).is_loopback:
             raise InvalidConfiguration(
                 f"listening for HTTP on {address}, beyond this machine, needs a token",
                 hint="set COTERIE_HTTP_TOKEN to a secret, or listen on 127.0.0.1",

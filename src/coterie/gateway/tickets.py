@@ -1,7 +1,7 @@
 """Tickets let a browser read one topic for a while, without knowing the gateway's token.
 
 `EventSource` and `WebSocket` cannot send an Authorization header, and the token allows every call. A ticket
-is signed with the token (HMAC-SHA256), so every node with that token accepts it, and none has to store it.
+is signed (HMAC-SHA256) with the token, or another key that the nodes share, so none has to store it.
 """
 
 from __future__ import annotations

@@ -92,28 +92,30 @@ class TopicStreams:
         """Answer a request for a path below `/topics/`."""
         name = exchange.path.removeprefix(TOPICS)
         if name.endswith("/tickets"):
-            self._access.check(exchange.method, exchange.path, exchange.headers)
-            await self._issue_ticket(self._topic(name.removesuffix("/tickets")), exchange, receive)
+            if await self._access.check(exchange):
+                await self._issue_ticket(self._topic(name.removesuffix("/tickets")), exchange, receive)
             return
         exchange.extra += self._access.check_origin(exchange.headers)
         if exchange.method == "GET":
-            await self._stream(self._authorize(name, exchange), exchange, guard)
+            await self._stream(await self._authorize(name, exchange), exchange, guard)
         else:
             exchange.extra.append((b"access-control-allow-headers", b"authorization, last-event-id"))
             await exchange.answer_other_method(b"GET, OPTIONS")
 
-    def _authorize(self, name: str, exchange: Exchange) -> _Wanted:
+    async def _authorize(self, name: str, exchange: Exchange) -> _Wanted:
         query = _query(exchange)
         key, seconds = query.get("key"), self._config.stream_timeout_s
         if "ticket" in query:
-            ticket = Ticket.verified(query["ticket"], self._config.token, name, self._time())
+            ticket = Ticket.verified(query["ticket"], await self._access.ticket_key(), name, self._time())
             seconds = min(seconds, ticket.expires - self._time())
             if ticket.key is not None:
                 if key not in {None, ticket.key}:
                     raise PermissionDenied("the ticket is for another key")
                 key = ticket.key
         else:
-            self._access.check_token(exchange.headers)
+            await self._access.authenticate(exchange)
+            self._access.authorize(exchange, "subscribe", self._topic(name).name, key or "")
+            seconds = min(seconds, exchange.expires - self._time())
         if not exchange.websocket and DRAINS not in exchange.scope.get("extensions", ()):
             # Other servers wait for all responses to end before they announce their shutdown.
             seconds = min(seconds, 2 * self._config.heartbeat_s)
@@ -141,8 +143,10 @@ class TopicStreams:
             check_content_type(exchange.headers.get(b"content-type", b""))
         asked = _TICKET_REQUEST.decode_json(body or b"{}")
         key = None if asked.key is msgspec.UNSET else asked.key
-        ticket = Ticket(topic.name, key, self._time() + asked.ttl_s).signed(self._config.token)
-        answer = msgspec.json.encode({"ticket": ticket, "ttl_s": asked.ttl_s})
+        self._access.authorize(exchange, "subscribe", topic.name, key or "")
+        ttl_s = min(asked.ttl_s, exchange.expires - self._time())
+        ticket = Ticket(topic.name, key, self._time() + ttl_s).signed(await self._access.ticket_key())
+        answer = msgspec.json.encode({"ticket": ticket, "ttl_s": ttl_s})
         await exchange.respond(200, [*JSON, (b"cache-control", b"no-store")], answer)
 
     async def _stream(self, wanted: _Wanted, exchange: Exchange, guard: RequestGuard) -> None:

@@ -47,7 +47,8 @@ class WebSocket:
             if isinstance(event, CloseConnection):
                 if self._frames.state in {ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING}:
                     self._write(event.response())
-                self._transport.close()
+                if not self._transport.is_closing():
+                    self._transport.close()
                 return
             # A client that sends pings and reads nothing must not fill the buffer.
             room = self._transport.get_write_buffer_size() < _MAX_UNREAD_BYTES

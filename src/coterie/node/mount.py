@@ -140,7 +140,7 @@ class MountedNode:
         from ..gateway import GatewayConfig, create_asgi
 
         config = GatewayConfig.from_table(self._config.gateway, token=self._config.http_token)
-        return create_asgi(node, config, clock=node.clock)
+        return create_asgi(node, config, clock=node.clock, runtime=node.runtime)
 
     async def _begin(self) -> None:
         if self._surrounding() is not None:

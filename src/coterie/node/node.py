@@ -91,10 +91,10 @@ class Node:
         config = GatewayConfig.from_table(
             self.config.gateway, address=self.config.http, token=self.config.http_token
         )
-        self._http = HttpServer(self, config, clock=self.clock)
+        self._http = HttpServer(self, config, clock=self.clock, runtime=self.runtime)
         await self._http.start()
         self._stack.push_async_callback(self._http.close)
-        self.runtime.http_address = f"http://{self._http.address}"
+        self.runtime.http_address = f"{'https' if config.certificate else 'http'}://{self._http.address}"
 
     async def drain(self, timeout_s: float | None = None) -> int:
         """Take nothing new, finish what was accepted, and return how many calls were not finished in time."""

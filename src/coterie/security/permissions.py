@@ -90,18 +90,27 @@ class Permissions:
         if rule.audit and self._recorder is not None:
             self._recorder.used(who, action, target, key)
 
-    def explain(self, who: Principal, action: Action, target: str) -> tuple[bool, list[str]]:
-        """Return whether the roles of `who` allow this, and the reasons."""
+    def explain(self, who: Principal, action: Action, target: str) -> tuple[str, list[str]]:
+        """Return whether `who` may do this (`yes`, `no` or `conditionally`), and the reasons."""
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
-            return False, ["no rule opens it, so only the app's own code may, for any principal"]
+            if action == "manage":
+                return "no", ["there is no rule, so a principal may manage only its own runs"]
+            if action in {"call", "subscribe"}:
+                return "no", ["no rule opens it, so only the app's own code may"]
+            return "yes", ["there is no rule, so any method that it may call can do this for it"]
         reasons = [f"the rule needs {rule} ({rule.where})"]
+        if rule.when is not None:
+            reasons.append("its `when` must also accept the arguments or the key")
         for role, source in self._roles_of(who):
             if not set(rule.who).isdisjoint(role.expanded()):
-                return True, [*reasons, f"{who} has the role {role}, {source}"]
+                return "conditionally" if rule.when else "yes", [
+                    *reasons,
+                    f"{who} has the role {role}, {source}",
+                ]
         held = ", ".join(role.name for role, _ in self._roles_of(who) if role is not ANYONE)
         enough = ", ".join(name for name, role in self.roles.items() if set(rule.who) & set(role.expanded()))
-        return False, [*reasons, f"roles of {who}: {held or 'none'}", f"roles that would allow it: {enough}"]
+        return "no", [*reasons, f"roles of {who}: {held or 'none'}", f"roles that would allow it: {enough}"]
 
     def _roles_of(self, who: Principal) -> Iterator[tuple[Role, str]]:
         """Yield each role of a principal, and where it comes from."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -28,6 +29,7 @@ from coterie import (
     principal,
     step,
 )
+from coterie.cli.main import main
 from coterie.errors import InvalidConfiguration
 from coterie.node import connect
 from coterie.security.permissions import Permissions
@@ -205,6 +207,24 @@ def test_a_wrong_rule_is_never_ignored(declare: Any, message: str) -> None:
     other.grant(CLERK)
     with pytest.raises(InvalidConfiguration, match=message):
         Permissions(declare(other) and other)
+
+
+@pytest.mark.parametrize(
+    ("asked", "code", "said"),
+    [
+        ("user:x Bank.who --group board", 0, "has the role boss, granted to group:board"),
+        ("service:x write fixed --role clerk", 0, "from its credential"),
+        ("user:ada@bank.example Bank.close", 1, "roles that would allow it: boss"),
+        ("user:x Bank.who", 1, "test_permissions.py:"),
+        ("anonymous", 0, "conditionally"),
+        ("user:x Bank.clos", 2, "did you mean 'call Bank.close'"),
+        ("ada Bank.who", 2, "user:NAME"),
+    ],
+)
+def test_coterie_can_says_why(asked: str, code: int, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match=str(code)) if code else nullcontext():
+        main(["can", __name__, *asked.split()])
+    assert said in "".join(capsys.readouterr())
 
 
 EVERY, RUNS = test_every_operation_obeys_its_rule, test_a_run_belongs_to_who_started_it

@@ -1,0 +1,84 @@
+"""`coterie can`: what a principal may do, and why."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from ..app import App
+from ..context import Principal
+from ..errors import InvalidArgument, most_similar
+from ..runtime.rules import Action
+from ..security.permissions import Permissions
+from .api_keys import checked_roles, roles_option
+from .options import Command, as_json, epilog, load, target
+from .output import echo, print_json, print_table
+
+__all__ = ["command"]
+
+
+@click.command(
+    "can",
+    cls=Command,
+    epilog=epilog(
+        "coterie can shop:app user:ada@example.org Shop.buy",
+        "coterie can shop:app user:ada write stock --group staff",
+        "coterie can shop:app anonymous",
+    ),
+)
+@target
+@click.argument("principal")
+@click.argument("what", nargs=-1)
+@click.option("--group", "groups", multiple=True, help="A group that its token names. Repeatable.")
+@roles_option
+@as_json
+def command(
+    target: str,
+    principal: str,
+    what: tuple[str, ...],
+    groups: tuple[str, ...],
+    roles: tuple[str, ...],
+    json_: bool,
+) -> None:
+    """Say whether PRINCIPAL may do WHAT, and why. Exits with 1 if not. No node has to run.
+
+    WHAT is a method, or an action and a name: read or write MAP, publish or subscribe TOPIC, start or manage
+    WORKFLOW. Without WHAT, it lists everything.
+    """
+    app, _, _ = load(target, {})
+    kind, _, name = principal.partition(":")
+    if principal != "anonymous" and not (name and kind in {"user", "service", "cert", "app"}):
+        hint = "write user:NAME, service:NAME, cert:NAME, app:NAME or anonymous"
+        raise InvalidArgument(f"{principal!r} is not a principal", hint=hint)
+    who, permissions = Principal(kind, name, "", groups, checked_roles(app, roles)), Permissions(app)
+    operations = {" ".join(each): each for each in _operations(app)}
+    asked = " ".join(("call", *what) if len(what) == 1 else what)
+    if asked and asked not in operations:
+        near = most_similar(asked, operations)
+        hint = f"did you mean {near!r}?" if near else "leave it out to list everything"
+        raise InvalidArgument(f"the app has no operation {asked!r}", hint=hint)
+    answers = {
+        each: permissions.explain(who, *operations[each]) for each in ([asked] if asked else operations)
+    }
+    if json_:
+        print_json({each: {"answer": answer, "reasons": why} for each, (answer, why) in answers.items()})
+    elif asked:
+        echo("\n  ".join((answers[asked][0], *answers[asked][1])))
+    else:
+        rows = [(each, answer, why[-1]) for each, (answer, why) in answers.items()]
+        print_table(("operation", "allowed", "why"), rows)
+    if asked and answers[asked][0] == "no":
+        sys.exit(1)
+
+
+def _operations(app: App) -> list[tuple[Action, str]]:
+    methods = [method.target for service in app.services.values() for method in service.methods.values()]
+    targets: dict[tuple[Action, ...], list[str]] = {
+        ("call",): methods,
+        ("read", "write"): [*app.maps],
+        ("publish", "subscribe"): [*app.topics],
+        ("start", "manage"): [*app.workflows],
+        ("view",): ["pages", "metrics"],
+    }
+    return [(action, name) for actions, names in targets.items() for name in names for action in actions]

@@ -1,0 +1,146 @@
+"""Finds out who sent a request: from a bearer token, an API key, a session or a client certificate."""
+
+from __future__ import annotations
+
+import hmac
+import ssl
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from ..context import Principal
+from ..errors import Conflict, InvalidConfiguration, PermissionDenied
+from ..ports.store import ABSENT, Check, Commit, Put
+from ..runtime import Runtime
+from ..runtime.rules import Action
+from ..security.api_keys import ApiKeys
+from ..security.permission_block import PermissionBlock
+from .access import OPEN_PATHS, Access, check_same_site, unauthorized
+from .config import GatewayConfig
+from .exchange import PEER, Exchange
+from .login import SESSION, Login, cookie
+from .problems import HttpError
+
+if TYPE_CHECKING:
+    from .oidc import Issuer
+
+__all__ = ["AuthenticatingAccess"]
+
+ANONYMOUS = Principal("anonymous", "")
+
+
+class AuthenticatingAccess(Access):
+    """Access by the app's rules. Only the node's own token stands for the app, which may do everything."""
+
+    def __init__(self, config: GatewayConfig, runtime: Runtime) -> None:
+        super().__init__(config)
+        self._runtime = runtime
+        self._block = runtime.block(PermissionBlock)
+        self._keys = ApiKeys(runtime) if config.api_keys else None
+        self._issuer: Issuer | None = None
+        if config.oidc is not None:
+            try:
+                from . import oidc
+            except ModuleNotFoundError as error:
+                hint = "pip install 'coterie[security]'"
+                raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
+            self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
+        self._login = Login(runtime, config, self._issuer) if config.login else None
+        self._ticket_key = ""
+
+    async def check(self, exchange: Exchange) -> bool:
+        if self._answers_preflight(exchange):
+            await exchange.respond(204, [], b"")
+            return False
+        if self._login is not None and exchange.path in self._login.routes:
+            try:
+                await self._login.answer(exchange)
+            except PermissionDenied as error:
+                self._block.denied(ANONYMOUS, "log in", "gateway", error.message)
+                raise
+            return False
+        if exchange.path not in OPEN_PATHS:
+            if not self._is_allowed_origin(exchange) and b"authorization" not in exchange.headers:
+                check_same_site(exchange.method, exchange.headers, "add its origin to [gateway] origins")
+            await self.authenticate(exchange)
+        return True
+
+    async def authenticate(self, exchange: Exchange) -> None:
+        exchange.principal = ANONYMOUS
+        try:
+            if b"authorization" in exchange.headers:
+                await self._by_header(exchange)
+            elif _is_same_site(exchange):
+                await self._by_browser(exchange)
+        except PermissionDenied as error:
+            self._block.denied(ANONYMOUS, "authenticate", "gateway", error.message)
+            raise unauthorized(error.message, b'Bearer error="invalid_token"') from None
+
+    async def _by_header(self, exchange: Exchange) -> None:
+        scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
+        if scheme.lower() != "bearer" or not (token := token.strip()):
+            raise PermissionDenied("the Authorization header holds no bearer token")
+        if hmac.compare_digest(token.encode(), self._token.encode()):
+            exchange.principal = None
+        elif token.startswith("ck_") and self._keys is not None:
+            key = await self._keys.verify(token)
+            exchange.principal, exchange.expires = key.principal, key.expires
+        elif self._issuer is not None:
+            exchange.principal, exchange.expires = await self._issuer.authenticate(token)
+        else:
+            raise PermissionDenied("the token is not one that this node accepts")
+
+    async def _by_browser(self, exchange: Exchange) -> None:
+        """Use what a browser sends by itself, whichever page makes the request."""
+        if self._login is not None and (text := cookie(exchange, SESSION)):
+            with suppress(PermissionDenied):  # Without a session, the user is asked to log in again.
+                session = await self._login.sessions.verify(text)
+                exchange.principal, exchange.expires = session.principal, session.expires
+        elif certificate := exchange.scope.get(PEER):
+            exchange.expires = ssl.cert_time_to_seconds(certificate["notAfter"])
+            if self._runtime.ports.clock.time() >= exchange.expires:  # TLS checks that only once.
+                raise PermissionDenied("the client certificate has expired")
+            exchange.principal = Principal("cert", _name_in(certificate))
+
+    def authorize(self, exchange: Exchange, action: Action, target: str, key: str | None = None) -> None:
+        who, permissions = exchange.principal, self._block.permissions
+        try:
+            if who is not None:
+                permissions.check(who, action, target)
+            if key is not None:
+                permissions.authorize(who, action, target, key)
+        except PermissionDenied:
+            if who is not ANONYMOUS:
+                raise
+            if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):
+                login = (b"location", f"{exchange.root}/login".encode())
+                raise HttpError(303, "this needs a login", headers=[login]) from None
+            raise unauthorized("this needs a token", b"Bearer") from None
+
+    async def ticket_key(self) -> str:
+        """Return a random key that the nodes share through the Store, since they may have no token."""
+        ports, name = self._runtime.ports, f"{self._runtime.app.name}/credential/tickets"
+        while not self._ticket_key:
+            if (entry := await ports.store.get(name)) is not None:
+                self._ticket_key = entry.value.hex()
+            else:
+                put = Put(name, ports.entropy.secret(32))
+                with suppress(Conflict):
+                    await ports.store.commit(Commit((put,), (), (Check(name, ABSENT),)))
+        return self._ticket_key + self._token
+
+
+def _is_same_site(exchange: Exchange) -> bool:
+    try:
+        check_same_site(exchange.method, exchange.headers, "")
+    except PermissionDenied:
+        return False
+    return True
+
+
+def _name_in(certificate: dict[str, Any]) -> str:
+    """Return a certificate's URI (a SPIFFE ID), or else its first DNS name or email address."""
+    for wanted in ("URI", "DNS", "email"):
+        for kind, name in certificate.get("subjectAltName", ()):
+            if kind == wanted:
+                return str(name)
+    raise PermissionDenied("the client certificate has no URI, DNS name or email address")

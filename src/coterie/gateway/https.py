@@ -1,0 +1,101 @@
+"""TLS for the gateway. Unlike `create_server(ssl=...)`, it bounds handshakes and reloads its certificates."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import cast
+
+from ..background import cancel_and_wait
+from ..errors import InvalidConfiguration
+from .config import GatewayConfig
+
+__all__ = ["Https"]
+
+_log = logging.getLogger("coterie.gateway")
+
+_MAX_HANDSHAKES = 256
+
+
+class Https(asyncio.Protocol):
+    """The protocol of all new connections. After its handshake, each gets one from `connection`."""
+
+    def __init__(self, config: GatewayConfig, connection: Callable[[], asyncio.BaseProtocol]) -> None:
+        self._config = config
+        self._connection = connection
+        self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._quiet_until: dict[str, float] = {}
+        self._files = self._stat()
+        self._context = self._load()
+
+    def reload(self) -> None:
+        """Load the files if they have changed. While they are unusable, keep the previous certificate."""
+        if (files := self._stat()) != self._files:
+            self._files = files
+            try:
+                self._context = self._load()
+            except InvalidConfiguration as error:
+                _log.warning("%s; the previous certificate stays in use", error.message)
+
+    def _stat(self) -> list[tuple[int, int]]:
+        names = (self._config.certificate, self._config.private_key, self._config.client_ca)
+        with suppress(OSError):
+            return [((found := Path(name).stat()).st_mtime_ns, found.st_size) for name in names if name]
+        return []
+
+    def _load(self) -> ssl.SSLContext:
+        config, context = self._config, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        try:
+            context.load_cert_chain(config.certificate, config.private_key or None, password="")
+            if config.client_ca:
+                context.load_verify_locations(config.client_ca)
+                context.verify_mode = ssl.CERT_OPTIONAL  # Health checks and token holders have none.
+        except OSError as error:
+            raise InvalidConfiguration(
+                f"[gateway] certificate, private_key or client_ca cannot be loaded: {error}",
+                hint="they must be PEM files, and the key must match the certificate and have no password",
+            ) from error
+        return context
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        try:
+            accepted: socket.socket = transport.get_extra_info("socket").dup()
+        except OSError:  # There are no descriptors left.
+            return
+        finally:
+            cast("asyncio.Transport", transport).abort()  # The duplicate keeps the connection open.
+        if len(self._handshakes) >= _MAX_HANDSHAKES:  # Silent clients make room for those that speak.
+            oldest = next(iter(self._handshakes))
+            del self._handshakes[oldest]
+            oldest.get_loop().call_soon(oldest.cancel)  # By then it has started, and will close its socket.
+        task = asyncio.create_task(self._handshake(accepted))
+        self._handshakes[task] = None
+        task.add_done_callback(lambda _: self._handshakes.pop(task, None))
+
+    async def _handshake(self, accepted: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            await loop.connect_accepted_socket(
+                self._connection,
+                accepted,
+                ssl=self._context,
+                ssl_handshake_timeout=self._config.head_timeout_s,
+                ssl_shutdown_timeout=self._config.stall_timeout_s,
+            )
+        except ssl.SSLError as error:
+            reason = str(getattr(error, "verify_message", None) or getattr(error, "reason", "unknown"))
+            if loop.time() >= self._quiet_until.get(reason, 0.0):
+                self._quiet_until[reason] = loop.time() + 60
+                _log.warning("an HTTPS handshake failed (logged once a minute): %s", reason)
+        except OSError:
+            return  # The client left or stayed silent.
+
+    async def close(self) -> None:
+        """End the handshakes under way."""
+        await asyncio.sleep(0)  # A task that is cancelled before it starts would not close its socket.
+        await cancel_and_wait(tuple(self._handshakes))

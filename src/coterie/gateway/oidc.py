@@ -1,0 +1,170 @@
+"""Verifies the tokens of an OpenID Connect issuer, following RFC 8725 (JWT Best Current Practices)."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import ssl
+from typing import Any
+
+import httpx
+import msgspec
+from joserfc import errors, jws, jwt
+from joserfc.jwk import KeySet
+
+from ..context import Principal
+from ..errors import Outcome, PermissionDenied, Unavailable
+from ..ports import Clock
+from .config import OidcConfig, is_secure_url
+
+__all__ = ["Issuer"]
+
+_log = logging.getLogger("coterie.gateway")
+
+_LEEWAY_S = 60
+_FRESH_S = 300.0
+"""How long a key that the issuer has withdrawn may still be accepted."""
+_STALE_S = 86400.0
+"""How long the keys are used while the issuer does not answer."""
+_PAUSE_S = 30.0
+"""The shortest time between two fetches. Anybody can send a token with an unknown key id."""
+_TIMEOUT_S = 3.0
+_MAX_BYTES = 1024 * 1024
+_MAX_CACHED = 10_000
+_REASONS: dict[type[Exception], str] = {
+    errors.BadSignatureError: "has a wrong signature",
+    errors.ExpiredTokenError: "has expired",
+    errors.InvalidKeyIdError: "was signed with a key that the issuer does not publish",
+    errors.UnsupportedAlgorithmError: "uses an algorithm that is not allowed",
+    errors.MissingClaimError: "lacks a required claim",
+}
+_CLAIMS = {"iss": "is from another issuer", "aud": "is for another audience"}
+_CLAIMS |= dict.fromkeys(("nbf", "iat"), "is not valid yet: is a clock wrong?")
+
+
+class Issuer:
+    """An issuer, its current keys, and the tokens that they have verified."""
+
+    def __init__(self, config: OidcConfig, clock: Clock) -> None:
+        self.config = config
+        self._clock = clock
+        self._registry = jws.JWSRegistry(algorithms=config.algorithms, strict_check_header=False)
+        self._keys = KeySet([])
+        self._fetched = self._next_fetch = -math.inf
+        self._fetching = asyncio.Lock()
+        self._metadata: dict[str, Any] = {}
+        self._tls = ssl.create_default_context()
+        self._verified: dict[bytes, tuple[Principal, float]] = {}
+
+    async def authenticate(self, token: str) -> tuple[Principal, float]:
+        """Return whose bearer token this is, and when it expires. Raises as `verify` does."""
+        digest = hashlib.sha256(token.encode()).digest()
+        found = self._verified.get(digest)
+        if found is None or found[1] <= self._clock.time() or self._age_s > _FRESH_S:
+            found = await self.verify(token, aud=self.config.audience)
+            if len(self._verified) >= _MAX_CACHED:
+                self._verified.clear()
+            self._verified[digest] = found
+        return found
+
+    async def verify(self, token: str, **expected: str) -> tuple[Principal, float]:
+        """Verify a token that must have the `expected` claims.
+
+        Raises `PermissionDenied` with the reason, or `Unavailable` if the issuer's keys are not known.
+        """
+        if self._age_s > (_STALE_S if self._fetching.locked() else _FRESH_S):
+            await self._refresh()
+        if self._age_s > _STALE_S:
+            raise Unavailable(
+                "the keys of the identity provider cannot be fetched", outcome=Outcome.NOT_APPLIED
+            )
+        demands: dict[str, Any] = {
+            name: {"essential": True, "value": value}
+            for name, value in {"iss": self.config.issuer, "exp": None, **expected}.items()
+        }
+        try:
+            try:
+                claims = jwt.decode(token, self._keys, registry=self._registry).claims
+            except errors.InvalidKeyIdError:
+                await self._refresh()
+                claims = jwt.decode(token, self._keys, registry=self._registry).claims
+            jwt.JWTClaimsRegistry(int(self._clock.time()), _LEEWAY_S, **demands).validate(claims)
+        except errors.InvalidClaimError as error:
+            raise PermissionDenied(f"the token {_CLAIMS.get(error.claim, 'has an invalid claim')}") from None
+        except Exception as error:  # noqa: BLE001 - hostile input; its text must not get into a log
+            raise PermissionDenied(f"the token {_REASONS.get(type(error), 'is malformed')}") from None
+        return self._principal(claims), claims["exp"] + _LEEWAY_S
+
+    def _principal(self, claims: dict[str, Any]) -> Principal:
+        config = self.config
+        if config.name_claim == "email" and claims.get("email_verified") is not True:
+            raise PermissionDenied("the token's email address is not verified")
+        groups = _claim(claims, config.groups_claim)
+        groups = groups if isinstance(groups, list) else [groups]
+        tenant = _text(claims, config.tenant_claim) if config.tenant_claim else ""
+        names = tuple(group for group in groups if isinstance(group, str))
+        return Principal("user", _text(claims, config.name_claim), tenant, names)
+
+    @property
+    def _age_s(self) -> float:
+        return self._clock.monotonic() - self._fetched
+
+    async def _refresh(self) -> None:
+        async with self._fetching:
+            if self._clock.monotonic() < self._next_fetch:
+                return
+            try:
+                published: Any = await self.fetch(self.config.jwks_url or await self.endpoint("jwks_uri"))
+                self._keys = KeySet.import_key_set(published)
+            except Exception as error:  # noqa: BLE001 - whatever the issuer sends, the old keys remain
+                self._metadata = {}
+                _log.warning("cannot fetch the keys of %s: %r", self.config.issuer, error.__cause__ or error)
+            else:
+                self._fetched = self._clock.monotonic()
+                self._verified.clear()
+            self._next_fetch = self._clock.monotonic() + (_PAUSE_S if self._keys else _TIMEOUT_S)
+
+    async def endpoint(self, name: str) -> str:
+        """Return a URL from the issuer's discovery document, or raise `Unavailable`."""
+        issuer = self.config.issuer
+        metadata = self._metadata or await self.fetch(
+            f"{issuer.rstrip('/')}/.well-known/openid-configuration"
+        )
+        url = str(metadata.get(name))
+        if metadata.get("issuer") != issuer or not is_secure_url(url):
+            raise Unavailable(f"the discovery document of {issuer} names another issuer, or no https {name}")
+        self._metadata = metadata
+        return url
+
+    async def fetch(
+        self, url: str, form: dict[str, str] | None = None, auth: tuple[str, str] | None = None
+    ) -> dict[str, Any]:
+        """GET a JSON object from the issuer, or POST a `form` for one. Raises `Unavailable`."""
+        client = httpx.AsyncClient(verify=self._tls, auth=auth, trust_env=url.startswith("https:"))
+        request, body = client.stream("POST" if form else "GET", url, data=form), b""
+        try:
+            async with asyncio.timeout(_TIMEOUT_S), client, request as response:
+                if not (form and response.is_client_error):  # Then the body says why.
+                    response.raise_for_status()
+                async for part in response.aiter_bytes():
+                    if len(body := body + part) > _MAX_BYTES:
+                        break
+            return msgspec.json.decode(body, type=dict[str, Any])
+        except (httpx.HTTPError, TimeoutError, msgspec.DecodeError) as error:
+            raise Unavailable("the identity provider does not answer", outcome=Outcome.NOT_APPLIED) from error
+
+
+def _claim(claims: Any, name: str) -> Any:
+    """Return a claim by its name, or by a path such as `realm_access.roles`."""
+    for part in [name] if name in claims else name.split("."):
+        claims = claims.get(part) if isinstance(claims, dict) else None
+    return claims
+
+
+def _text(claims: dict[str, Any], name: str) -> str:
+    value = _claim(claims, name)
+    if not isinstance(value, str) or not value.isprintable() or not 0 < len(value) <= 255:
+        raise PermissionDenied(f"the token has no usable claim {name!r}")
+    return value

@@ -1,0 +1,97 @@
+"""Random bearer secrets that the Store knows only by their hash: API keys, sessions and login links."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+
+from ..codec import record_decoder
+from ..context import Principal
+from ..errors import Conflict, NotFound, PermissionDenied, Unavailable
+from ..ports.store import ABSENT, Check, Commit, Put
+from ..runtime import Runtime, read_all
+
+__all__ = ["ApiKey", "ApiKeys"]
+
+_PREFIXES = {"API key": "ck", "session": "cs", "login link": "cl"}
+_NOTE_USE_S = 3600.0
+
+
+class ApiKey(msgspec.Struct, frozen=True):
+    """What is stored of a key. Times are in seconds since 1970; `last_used` may be an hour behind."""
+
+    id: str
+    digest: bytes
+    principal: Principal
+    created: float
+    expires: float
+    last_used: float = 0.0
+
+
+_read = record_decoder(ApiKey, "an API key")
+
+
+class ApiKeys:
+    """The keys of one kind. A key is `ck_ID_SECRET`. Nothing is cached, so a revocation applies at once."""
+
+    def __init__(
+        self, runtime: Runtime, kind: Literal["API key", "session", "login link"] = "API key"
+    ) -> None:
+        self._ports = runtime.ports
+        self._store = runtime.ports.store
+        self._kind = kind
+        self._prefix = f"{runtime.app.name}/credential/{_PREFIXES[kind]}/"
+        self._format = re.compile(_PREFIXES[kind] + "_([0-9a-f]{16})_[0-9a-f]{64}")
+
+    async def create(self, principal: Principal, ttl_s: float) -> str:
+        """Return a new key. Nobody can look it up later."""
+        id_, now = self._ports.entropy.secret(8).hex(), self._ports.clock.time()
+        text = f"{_PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
+        value = msgspec.msgpack.encode(ApiKey(id_, _digest(text), principal, now, now + ttl_s))
+        lease = 0 if self._kind == "API key" else await self._store.grant(ttl_s + 60)
+        put = Put(self._prefix + id_, value, lease)
+        await self._store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
+        return text
+
+    async def verify(self, text: str, *, consume: bool = False) -> ApiKey:
+        """Return the record of a key, or raise `PermissionDenied`. Only one caller can `consume` a key."""
+        unknown = PermissionDenied(f"the {self._kind} is unknown, used up or revoked")
+        found = self._format.fullmatch(text)
+        entry = await self._store.get(self._prefix + found[1]) if found else None
+        if entry is None:
+            raise unknown
+        key, now, unchanged = _read(entry.value), self._ports.clock.time(), (Check(entry.key, entry.version),)
+        if not hmac.compare_digest(key.digest, _digest(text)):
+            raise unknown
+        if now >= key.expires:
+            raise PermissionDenied(f"the {self._kind} has expired")
+        if consume:
+            try:
+                await self._store.commit(Commit((), (entry.key,), unchanged))
+            except Conflict:
+                raise unknown from None
+        elif self._kind == "API key" and now - key.last_used > _NOTE_USE_S:
+            used = msgspec.msgpack.encode(msgspec.structs.replace(key, last_used=now))
+            with suppress(Conflict, Unavailable):  # The check keeps this from restoring a revoked key.
+                await self._store.commit(Commit((Put(entry.key, used),), (), unchanged))
+        return key
+
+    async def all(self) -> list[ApiKey]:
+        """Return the keys that are not revoked, the oldest first."""
+        entries = await read_all(self._store, self._prefix)
+        return sorted((_read(entry.value) for entry in entries), key=lambda key: key.created)
+
+    async def revoke(self, id_: str) -> None:
+        """Delete a key, or raise `NotFound`."""
+        if await self._store.get(self._prefix + id_) is None:
+            raise NotFound(f"there is no {self._kind} with this id", hint="`coterie api-keys` lists them")
+        await self._store.commit(Commit((), (self._prefix + id_,)))
+
+
+def _digest(text: str) -> bytes:
+    return hashlib.sha256(text.encode()).digest()  # 256 random bits need no slow hash.

@@ -1,0 +1,76 @@
+"""An app with rules, and a node that serves it over HTTP: the victim of the attacks on the gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any
+
+import httpx
+import pytest
+from mutation import mutate
+
+from coterie import ANYONE, App, Role, allow, principal
+from coterie.node import Node, NodeConfig
+from coterie.security.permission_block import PermissionBlock
+
+app = App("shop")
+CLERK = app.grant(Role("clerk", "orders:write"), to=["group:staff", "user:ada", "cert:localhost"])
+orders = app.topic("orders", int, partitions=1, subscribe=allow(CLERK, when=lambda q: q.key == q.who.name))
+internal = app.topic("internal", int, partitions=1)
+stock = app.map("stock", int)
+
+
+@app.service
+class Shop:
+    @allow("orders:write", audit=True)
+    async def buy(self) -> str:
+        return f"{principal()} {principal().tenant}".strip()
+
+    @allow(ANYONE)
+    async def echo(self, text: str = "") -> str:
+        return text
+
+    async def private(self) -> None: ...
+
+
+@asynccontextmanager
+async def served(
+    *, engine: str = "memory:", token: str = "", tls: ssl.SSLContext | bool = False, **gateway: Any
+) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
+    node = Node(
+        app, NodeConfig(engine=engine, http="127.0.0.1:0", http_token=token, lease_s=60, gateway=gateway)
+    )
+    await asyncio.create_task(node.start())
+    try:
+        async with httpx.AsyncClient(
+            base_url=node.http_address, verify=tls, trust_env=False, timeout=60
+        ) as web:
+            yield node, web
+    finally:
+        await node.close()
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+async def audited(node: Node) -> list[tuple[str, str, str, int]]:
+    """Return who, action, detail and count of all events so far."""
+    block = node.runtime.block(PermissionBlock)
+    await block.leave()
+    links = [link async for _, link in block.audit.newest_first()]
+    return [(each.who, each.action, each.detail, each.count) for link in links[::-1] for each in link.events]
+
+
+@contextmanager
+def fails_with_mutant(function: Any, old: str, new: str) -> Iterator[None]:
+    original = function.__code__
+    mutate(function, old, new)
+    try:
+        with pytest.raises((AssertionError, pytest.fail.Exception)):
+            yield
+    finally:
+        function.__code__ = original

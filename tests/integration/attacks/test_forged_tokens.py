@@ -1,0 +1,274 @@
+"""The attacker forges tokens, API keys, tickets and client certificates, or reuses withdrawn ones."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import json
+import random
+import shutil
+import ssl
+import time
+from base64 import urlsafe_b64encode
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import uvloop
+from aiohttp import web as server
+from aiohttp.test_utils import RawTestServer
+from guarded_shop import audited, bearer, fails_with_mutant, served
+from joserfc import jwt
+from joserfc.jwk import ECKey
+
+from coterie import Principal
+from coterie.errors import InvalidConfiguration
+from coterie.gateway import GatewayConfig, https
+from coterie.gateway.authentication import AuthenticatingAccess
+from coterie.gateway.oidc import Issuer
+from coterie.gateway.tickets import Ticket
+from coterie.security.api_keys import ApiKeys
+from coterie.testing.lab.tls import make_certificates
+
+OLD, NEW, FOREIGN = (ECKey.generate_key("P-256", {"kid": kid}) for kid in ("old", "new", "old"))
+
+
+class Provider:
+    """Publishes keys and signs tokens. It is also the clock by which the gateway judges them."""
+
+    url = ""
+
+    def __init__(self) -> None:
+        self.keys, self.fetches, self.now = [OLD], 0, time.time()
+        self.time = self.monotonic = lambda: self.now
+
+    async def answer(self, request: server.BaseRequest) -> server.Response:
+        if request.path != "/keys":
+            return server.json_response({"issuer": self.url, "jwks_uri": f"{self.url}keys"})
+        self.fetches += 1
+        keys = [key.as_dict(private=False) for key in self.keys]
+        return server.json_response({"keys": keys}, status=200 if keys else 503)
+
+    def token(self, key: ECKey = OLD, header: Any = (), **changed: Any) -> str:
+        claims = {"iss": self.url, "aud": "shop", "sub": "ada", "exp": self.now + 1e6, **changed}
+        present = {name: value for name, value in claims.items() if value is not None}
+        return jwt.encode({"alg": "ES256", "kid": key.kid, **dict(header)}, present, key)
+
+
+@asynccontextmanager
+async def trusting(**options: str) -> AsyncIterator[Any]:
+    provider = Provider()
+    async with RawTestServer(provider.answer) as running:
+        provider.url = str(running.make_url("/"))
+        async with served(oidc={"issuer": provider.url, "audience": "shop", **options}) as (node, web):
+            node._http.gateway._access._issuer._clock = provider
+            yield provider, node, lambda token: web.post("/Shop/buy", headers=bearer(token))
+
+
+def part(value: Any) -> str:
+    return (
+        urlsafe_b64encode(value if isinstance(value, bytes) else json.dumps(value).encode())
+        .decode()
+        .strip("=")
+    )
+
+
+async def test_each_forgery_is_refused_with_its_reason() -> None:
+    async with trusting() as (provider, _, buy):
+        token = provider.token
+        head, claims, signature = token().split(".")
+        confused = f"{part({'alg': 'HS256', 'kid': 'old'})}.{claims}"
+        mac = hmac.digest(OLD.as_pem(private=False), confused.encode(), "sha256")
+        for forged, reason in [
+            (f"{part({'alg': 'none', 'kid': 'old'})}.{claims}.", "algorithm"),
+            (f"{confused}.{part(mac)}", "algorithm"),
+            (f"{head}.{token(sub='boss').split('.')[1]}.{signature}", "wrong signature"),
+            (f"{head}.{claims}.{part(bytes(64))}", "wrong signature"),
+            (token(FOREIGN, {"jwk": FOREIGN.as_dict(private=False)}), "wrong signature"),
+            (token(NEW), "does not publish"),
+            (token(aud="shopping"), "another audience"),
+            (token(iss="https://evil.example"), "another issuer"),
+            (token(aud=None), "lacks"),
+            (token(exp=None), "lacks"),
+            (token(exp=float("nan")), "invalid claim"),
+            (token(exp=provider.now - 3600), "expired"),
+            (token(nbf=provider.now + 3600), "clock"),
+            (token(sub=None), "'sub'"),
+            (f"{part([])}.{claims}.{signature}", "malformed"),
+            ("a.b", "malformed"),
+        ]:
+            answer = await buy(forged)
+            assert answer.status_code == 401, reason
+            assert reason in answer.json()["detail"]
+        assert (await buy(token())).json() == "user:ada"
+        assert (await buy(token(sub="eve", roles=["clerk"], groups=["clerk"]))).status_code == 403
+
+
+async def test_claims_become_the_principal() -> None:
+    async with trusting(name_claim="email", groups_claim="realm.roles", tenant_claim="org") as (
+        provider,
+        _,
+        buy,
+    ):
+        claims = {
+            "email": "b@x.example",
+            "email_verified": True,
+            "realm": {"roles": ["staff"]},
+            "org": "north",
+        }
+        assert (await buy(provider.token(**claims))).json() == "user:b@x.example north"
+        for wrong in ({"email_verified": "false"}, {"org": None}):
+            assert (await buy(provider.token(**claims | wrong))).status_code == 401
+
+
+async def test_keys_rotate_and_the_issuer_may_be_away() -> None:
+    async with trusting() as (provider, node, buy):
+        old, new, brief = provider.token(), provider.token(NEW), provider.token(exp=provider.now + 1)
+
+        async def after(seconds: float, *tokens: str) -> list[int]:
+            provider.now += seconds
+            return [(await buy(token)).status_code for token in tokens]
+
+        assert await after(0, old, brief, *[new] * 10) == [200, 200, *[401] * 10]
+        assert provider.fetches == 1
+        assert [count for _, action, _, count in await audited(node) if action == "authenticate"] == [1, 9]
+        provider.keys = [OLD, NEW]
+        assert await after(70, brief, new, old) == [401, 200, 200]
+        provider.keys = [NEW]
+        assert await after(301, old, old, new) == [401, 401, 200]
+        provider.keys = []
+        assert await after(80_000, new) == [200]
+        assert await after(10_000, new) == [503]
+
+
+async def test_api_keys_and_the_default_for_strangers() -> None:
+    async with served(api_keys=True, token="t" * 16) as (node, web):
+        keys, who = ApiKeys(node.runtime), Principal("service", "billing", roles=("clerk",))
+        key, expired = await keys.create(who, 3600), await keys.create(who, -1)
+        session = await ApiKeys(node.runtime, "session").create(who, 3600)
+
+        async def statuses(headers: dict[str, str]) -> list[int]:
+            answers = [
+                await web.post(f"/Shop/{name}", headers=headers) for name in ("echo", "buy", "private")
+            ]
+            answers += [
+                await web.get(path, headers=headers) for path in ("/", "/metrics", "/Shop", "/healthz")
+            ]
+            return [answer.status_code for answer in answers]
+
+        assert await statuses({}) == [200, 401, 401, 401, 401, 401, 200]
+        assert await statuses(bearer(key)) == [200, 200, 403, 403, 403, 404, 200]
+        assert await statuses(bearer("t" * 16)) == [200, 200, 200, 200, 200, 404, 200]
+        for forged in (key[:20] + "0" * 64, key[:20], expired, "ck" + session[2:], "t" * 15):
+            assert (await web.post("/Shop/buy", headers=bearer(forged))).status_code == 401
+        assert key[20:] not in repr(await node.runtime.ports.store.scan(""))
+        await keys.revoke(key.split("_")[1])
+        assert (await web.post("/Shop/buy", headers=bearer(key))).status_code == 401
+
+
+async def test_topics_and_tickets_obey_the_rule() -> None:
+    async with served(api_keys=True, topics=["orders", "internal"]) as (node, web):
+        ada = bearer(await ApiKeys(node.runtime).create(Principal("user", "ada"), 600))
+
+        async def follow(path: str, headers: Any = None) -> int:
+            async with web.stream("GET", f"/topics/{path}", headers=headers) as answer:
+                return answer.status_code
+
+        assert await follow("orders?key=ada", ada) == 200
+        assert await follow("orders", {"Authorization": "Bearer"}) == await follow("orders?key=ada") == 401
+        assert [await follow(path, ada) for path in ("orders", "orders?key=bob", "internal")] == [403] * 3
+        for asked in ({}, {"key": "bob"}):
+            assert (await web.post("/topics/orders/tickets", headers=ada, json=asked)).status_code == 403
+        issued = (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()
+        assert issued["ttl_s"] <= 600
+        assert await follow(f"orders?ticket={issued['ticket']}") == 200
+        assert await follow(f"orders?ticket={Ticket('orders', None, 1e12).signed('')}") == 401
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_https_and_client_certificates(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(https, "_MAX_HANDSHAKES", 4)
+
+    async def attack() -> None:
+        ours, theirs = [await make_certificates(tmp_path / name, []) for name in ("ours", "theirs")]
+        files = {
+            "certificate": str(ours.certificate),
+            "private_key": str(ours.key),
+            "client_ca": str(ours.ca),
+        }
+        async with served(tls=ours.client_context(), keep_alive_s=600, head_timeout_s=600, **files) as (
+            node,
+            web,
+        ):
+
+            async def buy(context: ssl.SSLContext) -> int:
+                async with httpx.AsyncClient(verify=context, trust_env=False, timeout=60) as other:
+                    return (await other.post(f"{node.http_address}/Shop/buy")).status_code
+
+            silent = [await asyncio.open_connection("127.0.0.1", web.base_url.port) for _ in range(8)]
+            assert await silent[0][0].read() == b""
+            assert (await web.post("/Shop/buy")).json() == "cert:localhost"
+            for _, writer in silent:
+                writer.close()
+            assert (await web.post("/Shop/echo", json={"text": "x" * 2_000_000})).status_code == 413
+            text = random.Random(0).randbytes(200_000).hex()
+            assert (await web.post("/Shop/echo", json={"text": text})).json() == text
+            assert (
+                await web.post("/Shop/buy", headers={"Origin": "https://evil.example"})
+            ).status_code == 403
+            stranger = ssl.create_default_context(cafile=ours.ca)
+            assert await buy(stranger) == 401
+            stranger.load_cert_chain(theirs.certificate, theirs.key)
+            with pytest.raises((httpx.TransportError, ssl.SSLError)):
+                await buy(stranger)
+
+            original = ours.client_context()
+            shutil.copy(theirs.key, ours.key)  # Half of a rotation changes nothing.
+            node._http._https.reload()
+            assert await buy(original) == 200
+            shutil.copytree(tmp_path / "theirs", tmp_path / "ours", dirs_exist_ok=True)
+            node._http._https.reload()
+            assert await buy(theirs.client_context()) == 200
+            assert (await web.post("/Shop/buy")).status_code == 200  # On the connection from before.
+            monkeypatch.setattr(type(node.clock), "time", lambda _: time.time() + 8 * 86400)
+            assert "expired" in (await web.post("/Shop/buy")).json()["detail"]
+
+    run(attack())
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"issuer": "http://localhost.evil.example"},
+        {"audience": ""},
+        {"algorithms": ["HS256"]},
+        {"algorithms": []},
+    ],
+)
+def test_an_unsafe_configuration_is_refused(wrong: dict[str, Any]) -> None:
+    with pytest.raises(InvalidConfiguration, match=next(iter(wrong))):
+        GatewayConfig.from_table(
+            {"oidc": {"issuer": "https://id.example", "audience": "a"} | wrong}, token=""
+        )
+
+
+ROTATION, KEYS = test_keys_rotate_and_the_issuer_may_be_away, test_api_keys_and_the_default_for_strangers
+
+
+@pytest.mark.parametrize(
+    ("test", "function", "old", "new"),
+    [
+        (test_each_forgery_is_refused_with_its_reason, Issuer.verify, ", **expected}", "}"),
+        (ROTATION, Issuer._refresh, "self._verified.clear()", "pass"),
+        (ROTATION, Issuer.authenticate, "found[1] <= self._clock.time()", "False"),
+        (KEYS, ApiKeys.verify, "_digest(text)", "key.digest"),
+        (KEYS, AuthenticatingAccess.authorize, "permissions.check(", "permissions.authorize("),
+        (test_topics_and_tickets_obey_the_rule, AuthenticatingAccess.ticket_key, "self._ticket_key + ", ""),
+    ],
+)
+async def test_a_broken_safeguard_is_noticed(test: Any, function: Any, old: str, new: str) -> None:
+    with fails_with_mutant(function, old, new):
+        await test()

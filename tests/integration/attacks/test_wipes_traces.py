@@ -1,0 +1,129 @@
+"""The attacker is an administrator with the engine's password, who does harm and tries to hide it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+from guarded_shop import audited, fails_with_mutant, served
+
+from coterie import Principal, Unavailable
+from coterie.cli.main import main
+from coterie.errors import CorruptData
+from coterie.ports.store import Commit, Put
+from coterie.security import permission_block
+from coterie.security.audit import AuditLog, Checkpoint
+from coterie.security.permission_block import PermissionBlock
+
+
+@pytest.mark.parametrize("attack", ["edit", "garble", "remove", "behead", "truncate", "wipe", "rebuild"])
+async def test_every_way_to_wipe_shows(attack: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "coterie.audit")
+    async with served() as (node, _):
+        log, store, witness = (
+            AuditLog(node.runtime),
+            node.runtime.ports.store,
+            node.runtime.block(PermissionBlock),
+        )
+        await witness.sync()
+        await log.append("run", "harm", who="mallory")
+        await log.append("run", "more")
+        await witness.sync()
+        number, digest = next(line for line in caplog.messages if "mallory" in line).split()[0].split(":")
+        kept = [Checkpoint(int(number), digest)]
+        assert (await log.verify(kept)).number == 3
+        last, harm, first = (await store.scan("shop/audit/")).entries
+        inside = {
+            "edit": Commit((Put(harm.key, harm.value.replace(b"mallory", b"ada")),)),
+            "garble": Commit((Put(harm.key, b"\xff"),)),
+            "remove": Commit((), (harm.key,)),
+            "behead": Commit((), (first.key, harm.key)),
+        }
+        cut = (last.key, harm.key, first.key) if attack == "wipe" else (last.key, harm.key)
+        await store.commit(inside.get(attack) or Commit((), cut))
+        for _ in range(3 if attack == "rebuild" else 0):
+            await log.append("run", "harmless")
+        with pytest.raises(CorruptData, match="tampered"):
+            await log.verify([] if attack in inside else kept)
+        if attack not in inside:  # The chain itself is sound, but the node remembers another one.
+            assert "tamper" in [action for _, action, _, _ in await audited(node)]
+
+
+async def test_concurrent_writers_lose_nothing(tmp_path: Path) -> None:
+    async with served(engine=f"sqlite:///{tmp_path}/shop.db") as (node, _):
+        log = AuditLog(node.runtime)
+        await asyncio.gather(*(log.append("run", "it", f"{n}\ud800") for n in range(8)))
+        assert len({detail for _, action, detail, _ in await audited(node) if action == "run"}) == 8
+        await log.verify()
+
+
+async def test_a_flood_hides_no_audited_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(permission_block, "_MAX_DENIALS", 5)
+    monkeypatch.setattr(permission_block, "_MAX_PENDING", 8)
+    async with served() as (node, web):
+        block = node.runtime.block(PermissionBlock)
+        await block.sync()
+        async with block._syncing:  # Nothing is written meanwhile.
+            for n in range(100):
+                block.denied(Principal("user", str(n)), "read", "stock", "no")
+            assert [(await web.post("/Shop/buy")).status_code for _ in range(4)] == [200, 200, 200, 503]
+            assert (await web.post("/Shop/echo")).status_code == 200
+        events = await audited(node)
+        assert [action for _, action, _, _ in events] == ["load", *["read"] * 5, *["call"] * 3, "various"]
+        assert events[-1][3] == 95
+
+
+def test_commands_are_recorded_first_even_from_a_program_without_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def coterie(line: str, exit_code: int = 0) -> Any:
+        if exit_code:
+            with pytest.raises(SystemExit, match=str(exit_code)):
+                main([*line.split(), "--json"])
+        else:
+            main([*line.split(), "--json"])
+        return json.loads(capsys.readouterr().out or "null")
+
+    async def refuse(*_: Any) -> None:
+        raise Unavailable("the log cannot be written")
+
+    monkeypatch.chdir(tmp_path)
+    Path("bare_shop.py").write_text("from coterie import App\napp = App('shop')\napp.map('stock', int)")
+    coterie("api-keys create guarded_shop billing --role clerc", 2)
+    key = coterie("api-keys create guarded_shop billing --role clerk")["key"]
+    with monkeypatch.context() as broken:
+        broken.setattr(AuditLog, "write", refuse)
+        coterie(f"api-keys revoke guarded_shop {key}", 1)
+    assert [each["name"] for each in coterie("api-keys guarded_shop")] == ["billing"]
+    coterie(f"api-keys revoke guarded_shop {key}")
+    assert coterie("api-keys guarded_shop") == []
+    coterie("map put bare_shop.py stock tea 7")
+    assert "/login#cl_" in coterie("login guarded_shop ada --url https://shop.example")["link"]
+    assert [(each["target"], each["detail"]) for each in coterie("audit guarded_shop --who operator:")] == [
+        ("coterie api-keys create", "name=billing roles=clerk"),
+        ("coterie api-keys revoke", f"id={key[3:19]}"),
+        ("coterie map put", "name=stock key=tea"),
+        ("coterie login", "name=ada"),
+    ]
+    coterie(f"audit verify guarded_shop --checkpoint {coterie('audit verify guarded_shop')['checkpoint']}")
+    coterie(f"audit verify guarded_shop --checkpoint 2:{'0' * 64}", 1)
+
+
+@pytest.mark.parametrize(
+    ("attack", "function", "old", "new"),
+    [
+        ("edit", AuditLog.verify, "found != expected", "False"),
+        ("behead", AuditLog.verify, "expected != START", "False"),
+        ("truncate", AuditLog.verify, "if missing", "if False"),
+        ("rebuild", PermissionBlock._witness, "found[1].previous != seen.digest", "False"),
+    ],
+)
+async def test_a_broken_safeguard_is_noticed(
+    attack: str, function: Any, old: str, new: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with fails_with_mutant(function, old, new):
+        await test_every_way_to_wipe_shows(attack, caplog)
