@@ -18,7 +18,7 @@ from .errors import CoterieError, NotRunning, Outcome
 __all__ = ["CURRENT", "Call", "Metadata", "Principal", "current", "enter", "leave", "note_failure"]
 
 
-class Principal(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, gc=False):
+class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Who a call is made for. The gateway finds that out from credentials, never from an argument."""
 
     kind: str

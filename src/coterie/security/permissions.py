@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import logging
+import re
 from collections.abc import Callable, Iterator, Mapping
-from fnmatch import fnmatchcase
-from typing import Any, NoReturn, Protocol
+from fnmatch import translate
+from typing import Any, NoReturn, Protocol, TypeAlias, get_args
 
 from ..context import Principal
 from ..errors import InvalidConfiguration, PermissionDenied, most_similar
 from ..runtime.declarations import Declarations
-from ..runtime.rules import ANYONE, MEMBERS, Action, Question, Role, Rule
+from ..runtime.rules import ANYONE, MEMBERS, Action, Grant, Question, Role, Rule
 
 __all__ = ["VIEWER", "Permissions"]
 
@@ -18,7 +20,14 @@ _log = logging.getLogger("coterie.security")
 
 VIEWER: Role = Role("coterie-viewer", "coterie:pages", "coterie:metrics")
 """May see the gateway's own pages. Every app has this role."""
+Held: TypeAlias = frozenset[str | Role]
 _MAX_CACHED = 10_000
+_MISS: tuple[None, Held] = (None, frozenset())
+
+
+@functools.lru_cache(maxsize=1024)
+def _expanded(roles: frozenset[Role]) -> Held:
+    return frozenset(each for role in roles for each in role.expanded())
 
 
 class Recorder(Protocol):
@@ -37,12 +46,20 @@ class Permissions:
         for page in ("pages", "metrics"):
             self.rules["view", page] = Rule((f"coterie:{page}",), None, False, "built in")
         self.roles: dict[str, Role] = {}
-        self._grants = tuple(app.grants)
+        self._by_action = {
+            action: {target: rule for (of, target), rule in self.rules.items() if of == action}
+            for action in get_args(Action)
+        }
+        self._exact: dict[str, list[tuple[Role, str]]] = {}
+        self._patterns: list[tuple[re.Pattern[str], tuple[Role, str]]] = []
+        for grant in app.grants:
+            self._add_grant(grant)
         self._recorder = recorder
-        self._held: dict[Principal, frozenset[str | Role]] = {}
+        self._cache: dict[str, tuple[Principal, Held]] = {}
+        """By name, since hashing a whole principal would cost more than the rest of a check."""
         self._broken: set[str] = set()
         named = [each for rule in self.rules.values() for each in rule.who if isinstance(each, Role)]
-        roots = (VIEWER, *named, *(grant.role for grant in self._grants))
+        roots = (VIEWER, *named, *(grant.role for grant in app.grants))
         known = [each for role in roots for each in role.expanded() if each not in {ANYONE, MEMBERS}]
         for each in known:
             if isinstance(each, Role) and self.roles.setdefault(each.name, each) is not each:
@@ -67,7 +84,7 @@ class Permissions:
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
             self._deny(who, action, target, "only the app itself may")
-        if (self._held.get(who) or self._resolve(who)).isdisjoint(rule.who):
+        if self._held_by(who).isdisjoint(rule.who):
             self._deny(who, action, target, f"that needs {rule}")
 
     def authorize(
@@ -79,11 +96,14 @@ class Permissions:
         arguments: Callable[[], Mapping[str, Any]] = dict,
     ) -> None:
         """Raise `PermissionDenied` if a rule forbids the app's code to do this for `who`."""
-        rule = self.rules.get((action, target))
+        rule = self._by_action[action].get(target)
         if rule is None:
             return
         if who is not None:
-            if (self._held.get(who) or self._resolve(who)).isdisjoint(rule.who) and MEMBERS not in rule.who:
+            cached, held = self._cache.get(who.name, _MISS)  # As `_held_by`, without the call.
+            if (held if cached == who else self._held_by(who)).isdisjoint(
+                rule.who
+            ) and MEMBERS not in rule.who:
                 self._deny(who, action, target, f"that needs {rule}")
             if rule.when and not self._meets(rule.when, Question(who, action, target, key, arguments())):
                 self._deny(who, action, target, "the condition of its rule is not met")
@@ -118,19 +138,27 @@ class Permissions:
         for name in who.roles:
             if name in self.roles:
                 yield self.roles[name], "from its credential"
-        names = [str(who), *(f"group:{group}" for group in who.groups)]
-        for grant in self._grants:
-            for pattern in grant.patterns:
-                # Only * is special: a name such as "renovate[bot]" means itself.
-                if any(fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]")) for name in names):
-                    yield grant.role, f"granted to {pattern} ({grant.where})"
+        for name in (str(who), *(f"group:{group}" for group in who.groups)):
+            yield from self._exact.get(name, ())
+            yield from (granted for pattern, granted in self._patterns if pattern.match(name))
 
-    def _resolve(self, who: Principal) -> frozenset[str | Role]:
-        if len(self._held) >= _MAX_CACHED:
-            self._held.clear()
-        held = self._held[who] = frozenset(
-            each for role, _ in self._roles_of(who) for each in role.expanded()
-        )
+    def _add_grant(self, grant: Grant) -> None:
+        for pattern in grant.patterns:
+            granted = grant.role, f"granted to {pattern} ({grant.where})"
+            if "*" in pattern:  # Only * is special: "*[bot]" matches names that end with "[bot]".
+                escaped = pattern.replace("[", "[[]").replace("?", "[?]")
+                self._patterns.append((re.compile(translate(escaped)), granted))
+            else:
+                self._exact.setdefault(pattern, []).append(granted)
+
+    def _held_by(self, who: Principal) -> Held:
+        """Return the roles and permissions of a principal, from the cache if possible."""
+        cached, held = self._cache.get(who.name, _MISS)
+        if cached != who:
+            if len(self._cache) >= _MAX_CACHED:
+                self._cache.clear()
+            held = _expanded(frozenset(role for role, _ in self._roles_of(who)))
+            self._cache[who.name] = who, held
         return held
 
     def _meets(self, when: Callable[[Question], bool], question: Question) -> bool:

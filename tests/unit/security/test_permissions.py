@@ -136,6 +136,8 @@ async def test_every_operation_obeys_its_rule(cluster: Cluster) -> None:
         for who in (ADA, CHIEF, None):
             with acting_as(who):
                 await operation()
+        with acting_as(Principal("user", CHIEF.name)), pytest.raises(PermissionDenied):  # Without the group.
+            await operation()
 
 
 async def test_the_principal_travels_and_has_its_own_idempotency_keys(cluster: Cluster) -> None:
@@ -235,6 +237,7 @@ TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
     ("test", "function", "old", "new"),
     [
         (EVERY, ObservedDispatcher._authorize, '"call"', '"view"'),
+        (EVERY, Permissions.authorize, "cached == who", "cached"),
         (EVERY, Transaction.delete, '"write"', '"read"'),
         (EVERY, Topic._authorized, "self._ruled_as", "self.name"),
         (TRAVELS, binding._outgoing, "metadata.principal", "None"),
