@@ -158,7 +158,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         for origin in (*self.origins, *self.topic_origins):
             if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9._:\[\]-]+", origin):
                 raise InvalidConfiguration(
-                    f"[gateway] {origin!r} is not an origin",
+                    f"origins or topic_origins: {origin!r} is not an origin",
                     hint="write scheme://host or scheme://host:port, in lower case and without a path",
                 )
         self.host_and_port()

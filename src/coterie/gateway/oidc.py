@@ -30,7 +30,7 @@ _STALE_S = 86400.0
 """How long the keys are used while the issuer does not answer."""
 _PAUSE_S = 30.0
 """The shortest time between two fetches. Anybody can send a token with an unknown key id."""
-_TIMEOUT_S = 3.0
+_TIMEOUT_S = 4.0
 _MAX_BYTES = 1024 * 1024
 _MAX_CACHED = 10_000
 _REASONS: dict[type[Exception], str] = {

@@ -44,9 +44,10 @@ async def test_every_way_to_wipe_shows(attack: str, caplog: pytest.LogCaptureFix
             "behead": Commit((), (first.key, harm.key)),
         }
         cut = (last.key, harm.key, first.key) if attack == "wipe" else (last.key, harm.key)
-        await store.commit(inside.get(attack) or Commit((), cut))
-        for _ in range(3 if attack == "rebuild" else 0):
-            await log.append("run", "harmless")
+        async with witness._syncing:  # The attacker is done before the node looks again.
+            await store.commit(inside.get(attack) or Commit((), cut))
+            for _ in range(3 if attack == "rebuild" else 0):
+                await log.append("run", "harmless")
         with pytest.raises(CorruptData, match="tampered"):
             await log.verify([] if attack in inside else kept)
         if attack not in inside:  # The chain itself is sound, but the node remembers another one.

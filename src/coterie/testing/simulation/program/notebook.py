@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ....context import Principal
 from ....errors import CoterieError, Outcome
 from ....ports.store import ABSENT, Commit, Entry, Put
 from ....ports.wire import Failure
@@ -174,8 +175,10 @@ class Notebook:
         """Return the request for a stream with this number."""
         return self.streams[number - 1] if 0 < number <= len(self.streams) else None
 
-    def under(self, method: str, key: str) -> Keyed:
-        """Return what happened under an idempotency key."""
+    def under(self, method: str, key: str, who: Principal | None = None) -> Keyed:
+        """Return what happened under an idempotency key. Each principal has its own keys."""
+        if who is not None:
+            key = f"{key} of {who} {who.tenant}".strip()
         return self.keyed.setdefault((method, key), Keyed())
 
     def is_over(self, job: str, due: float, revision: int) -> None:

@@ -290,7 +290,8 @@ class _RecordedChannel:
                 book.leave()
         book.ok(call)
         if metadata is not None and metadata.idempotency_key is not None:
-            book.under(_method(target), metadata.idempotency_key).replies.append((call, bytes(reply)))
+            keyed = book.under(_method(target), metadata.idempotency_key, metadata.principal)
+            keyed.replies.append((call, bytes(reply)))
         return reply
 
     async def stream(

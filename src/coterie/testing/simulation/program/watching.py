@@ -104,7 +104,8 @@ class _Executions(_Recorder):
 
     def note(self, operation: Operation) -> Noted:
         ran = self._notebook.begin(self._host, "run", operation.name, operation.subject)
-        self._notebook.under(operation.name, operation.subject).runs.append(ran)
+        who = None if operation.call is None else operation.call.principal
+        self._notebook.under(operation.name, operation.subject, who).runs.append(ran)
         return ran
 
 
