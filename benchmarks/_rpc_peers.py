@@ -19,6 +19,7 @@ from coterie import App
 __all__ = ["CANDIDATES", "CLIENTS", "ORDER", "RECEIPT", "SERVERS", "Call", "load_pyro", "serve_pyro"]
 
 HOST = "127.0.0.1"
+CLUSTER_KEY = "cluster1_" + "0" * 64
 Call = Callable[["Order"], Awaitable["Receipt"]]
 
 
@@ -58,16 +59,18 @@ shop = app.client(Shop)
 # Coterie
 
 
-async def serve_coterie(folder: str) -> str:
+async def serve_coterie(folder: str, **settings: Any) -> str:
     from coterie.node import Node, NodeConfig
 
-    await Node(app, NodeConfig(engine=f"sqlite:///{folder}/bench.db", http="off")).start()
+    await Node(app, NodeConfig(engine=f"sqlite:///{folder}/bench.db", http="off", **settings)).start()
     return f"sqlite:///{folder}/bench.db"
 
 
 @asynccontextmanager
-async def call_coterie(engine: str) -> AsyncIterator[Call]:
-    async with app.connect(engine):
+async def call_coterie(engine: str, **settings: Any) -> AsyncIterator[Call]:
+    from coterie.node import NodeConfig
+
+    async with app.connect(config=NodeConfig(engine=engine, **settings)):
         yield shop.buy
 
 
@@ -390,6 +393,7 @@ _KEPT: list[Any] = []  # grpc's server is stopped when nobody holds it.
 
 SERVERS: dict[str, Callable[[str], Awaitable[str]]] = {
     "coterie": serve_coterie,
+    "coterie, mTLS": partial(serve_coterie, cluster_key=CLUSTER_KEY, tls="always"),
     "raw": serve_raw,
     "raw, naive": partial(serve_raw, naive=True),
     "grpc.aio": serve_grpc,
@@ -399,6 +403,7 @@ SERVERS: dict[str, Callable[[str], Awaitable[str]]] = {
 }
 CLIENTS: dict[str, Callable[[str], Any]] = {
     "coterie": call_coterie,
+    "coterie, mTLS": partial(call_coterie, cluster_key=CLUSTER_KEY, tls="always"),
     "raw": call_raw,
     "raw, naive": partial(call_raw, naive=True),
     "grpc.aio": call_grpc,

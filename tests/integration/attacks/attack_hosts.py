@@ -1,0 +1,129 @@
+"""Hosts in network namespaces that run the real command line, and an attacker's host among them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coterie.testing.lab.linux import entered
+from coterie.testing.lab.namespaces import Namespaces
+
+PORT = 7400
+PROGRAM = str(Path(__file__).with_name("vault.py"))
+KEY = "cluster1_" + "5" * 64
+SLOW = pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp", "src/coterie/node")
+
+
+class Hosts:
+    """The hosts `one`, `two`, `client` and `attacker`. Each has its own folder; all share one engine."""
+
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self.directory = directory
+        self.network = Namespaces(("one", "two", "client", "attacker"))
+        self.settings = {"engine": f"sqlite:///{directory}/vault.db", "http": "off", "lease_s": "120"}
+        self.overheard = bytearray()
+        self._stack = stack
+
+    def _start(self, host: str, *words: str, **settings: str) -> subprocess.Popen[str]:
+        folder, pipe = self.directory / host, subprocess.PIPE
+        folder.mkdir(exist_ok=True)
+        environment = {f"COTERIE_{name.upper()}": value for name, value in (self.settings | settings).items()}
+        command = [sys.executable, "-m", "coterie", *words, "--json"]
+        with entered(self.network.of(host)), (folder / "log").open("a") as log:
+            process = subprocess.Popen(
+                command,
+                cwd=folder,
+                env=os.environ | environment,
+                stdin=pipe,
+                stdout=pipe,
+                stderr=log,
+                text=True,
+            )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    async def coterie(self, host: str, command: str, *words: str, **settings: str) -> Any:
+        """Run a command on the program, and return its result or its error."""
+        process = self._start(host, *command.split(), PROGRAM, *words, **settings)
+        return json.loads((await asyncio.to_thread(process.communicate))[0])
+
+    async def node(self, host: str, **settings: str) -> subprocess.Popen[str]:
+        listen = f"{self.network.address(host)}:{PORT}"
+        process = self._start(host, "run", PROGRAM, "--until-eof", name=host, listen=listen, **settings)
+        line = await asyncio.to_thread(process.stdout.readline)
+        assert '"ready"' in line, line + self.log(host)
+        return process
+
+    async def deposit(self, what: str, host: str = "client", **settings: str) -> Any:
+        return await self.coterie(host, "call", "Vault.deposit", json.dumps({"what": what}), **settings)
+
+    async def enroll(self, *hosts: str) -> None:
+        """Start a node with a new CA on `one`, and let `hosts` join."""
+        await self.coterie("one", "ca init", "--name", "one")
+        await self.node("one")
+        token = await self.coterie("one", "ca token", "--uses", "9")
+        for host in hosts:
+            assert "identity" in await self.coterie(host, "join", token["token"], "--name", host)
+
+    def log(self, host: str) -> str:
+        return (self.directory / host / "log").read_text()
+
+    def run(self, host: str, command: str) -> None:
+        with entered(self.network.of(host)):
+            subprocess.run(command.split(), check=True)
+
+    # What the attacker can do
+
+    def socket(self) -> socket.socket:
+        with entered(self.network.of("attacker")):
+            made = socket.socket()
+        made.setblocking(False)
+        return made
+
+    async def connect(self, host: str, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        sock = self.socket()
+        await asyncio.get_running_loop().sock_connect(sock, (self.network.address(host), PORT))
+        reader, writer = await asyncio.open_connection(sock=sock, **options)
+        self._stack.callback(writer.transport.abort)
+        return reader, writer
+
+    async def intercept(self, victim: str, *, to: str = "", change: Callable[[bytes], bytes] = bytes) -> None:
+        """Divert the client's connections to `victim`, as ARP spoofing would, and relay them `to` a host.
+
+        The attacker keeps what the client sends in `overheard`, and passes it through `change`.
+        """
+        address = self.network.address
+        self.run("client", f"ip route add {address(victim)} via {address('attacker')}")
+        chain = f"type nat hook prerouting priority 0; tcp dport {PORT} redirect;"
+        self.run("attacker", f"nft table ip spoof {{ chain in {{ {chain} }}; }}")
+
+        def overhear(data: bytes) -> bytes:
+            self.overheard += data
+            return change(data)
+
+        async def relay(client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+            self._stack.callback(to_client.transport.abort)
+            node, to_node = await self.connect(to or victim)
+            await asyncio.gather(_pump(client, to_node, overhear), _pump(node, to_client, bytes))
+
+        sock = self.socket()
+        sock.bind((address("attacker"), PORT))
+        self._stack.callback((await asyncio.start_server(relay, sock=sock)).close)
+
+
+async def _pump(source: asyncio.StreamReader, target: asyncio.StreamWriter, change: Any) -> None:
+    with suppress(OSError):
+        while data := await source.read(65536):
+            target.write(change(data))
+    target.close()

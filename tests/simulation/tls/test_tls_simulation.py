@@ -1,0 +1,27 @@
+"""Certificates and roots rotate among real nodes, in universes of faults."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+
+
+@pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp", "src/coterie/node")
+@pytest.mark.parametrize(
+    ("scenario", "universes", "verdict"),
+    [
+        ("rotation_drops_no_call", 2, Verdict.OK),
+        ("rotation_under_faults", 6, Verdict.OK),
+        ("every_certificate_expires", 2, Verdict.OK),
+        ("mutant_keeps_old_connections", 1, Verdict.VIOLATED),
+        ("mutant_never_renews", 1, Verdict.VIOLATED),
+    ],
+)
+def test_rotation(scenario: str, universes: int, verdict: Verdict) -> None:
+    target = Target(f"{Path(__file__).with_name('tls_scenarios.py')}:{scenario}", None, tuple(sys.path))
+    for result in explore_pinned(target, [Request(seed=seed) for seed in range(universes)], jobs=2):
+        assert result.verdict is verdict, f"seed {result.seed}: {result.message}\n{result.detail}"

@@ -1,0 +1,168 @@
+"""Real nodes with real TLS, whose certificates last two minutes, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from coterie import App, CoterieError
+from coterie.engines.system import SystemEntropy
+from coterie.engines.tcp.channel import CallingConnection
+from coterie.node import Node, NodeConfig, Ports, connect
+from coterie.node.certificates import CertificateBlock
+from coterie.node.engines import open_credentials, open_wire
+from coterie.security.pki.authority import Authority
+from coterie.security.pki.credentials import NodeCredentials
+from coterie.testing.simulation import Violation, World
+from coterie.testing.simulation.nodes import open_ports
+from coterie.testing.simulation.standin import StandIn
+
+NODES, ISSUERS = ("a", "b", "c"), ("a", "b")
+LIFETIME_S = 120
+FAULTS = ("partition", "latency", "loss", "fragment", "reset", "pause", "kill", "crash", "engine")
+NO_CHECK_TIME = 0x200000
+app = App("rotating")
+
+
+@app.service
+class Slow:
+    async def work(self) -> None:
+        await asyncio.sleep(2)
+
+
+slow = app.client(Slow)
+
+
+class Cluster:
+    """Three nodes, two of which issue, and a client that always has calls under way."""
+
+    def __init__(self, world: World) -> None:
+        NodeCredentials.verify_flags |= NO_CHECK_TIME  # OpenSSL reads the real clock. Our own checks remain.
+        self.world, self.engine = world, StandIn(world)
+        self.authority: Authority
+        self.nodes: dict[str, Node] = {}
+        self.failures: list[str] = []
+        self.calls = 0
+
+    async def start(self) -> None:
+        await self.engine.start()
+        await self.operate(lambda: Authority.create(time.time(), SystemEntropy(), lifetime_s=LIFETIME_S))
+        for name in NODES:
+            await self.world.start(name, self._node)
+        await asyncio.sleep(5)
+        await self.world.start("client", self._client)
+
+    async def operate(self, change) -> None:
+        async def operator() -> None:
+            self.authority = change()
+
+        await self.world.start("operator", operator)
+        await asyncio.sleep(0.1)
+
+    @asynccontextmanager
+    async def _host(self) -> AsyncIterator[tuple[NodeConfig, Ports]]:
+        name = socket.gethostname()
+        config = NodeConfig(
+            name=name, listen=f"{name}:7400", http="off", data="/host", gossip_s=0, lease_s=10
+        )
+        if not Path("/host").exists():
+            directory = config.certificate_directory(app.name)
+            self.authority.issue_files(directory, app.name, name, time.time(), SystemEntropy())
+        async with open_ports(self.engine) as ports, AsyncExitStack() as stack:
+            credentials = open_credentials(app.name, config, clock=ports.clock, entropy=ports.entropy)
+            wire = await open_wire(config, entropy=ports.entropy, credentials=credentials)
+            stack.push_async_callback(wire.close)
+            yield config, replace(ports, wire=wire, credentials=credentials)
+
+    async def _node(self) -> None:
+        async with self._host() as (config, ports):
+            started, copied = False, None
+            while True:
+                if config.name in ISSUERS and copied is not self.authority:
+                    copied = self.authority
+                    copied.save(config.ca_file(app.name))
+                if not started:
+                    with suppress(CoterieError):
+                        self.nodes[config.name] = Node(app, config, ports=ports)
+                        await self.nodes[config.name].start()
+                        started = True
+                await asyncio.sleep(2)
+
+    async def _client(self) -> None:
+        async def keep_calling() -> None:
+            while True:
+                try:
+                    await slow.work()
+                    self.calls += 1
+                except CoterieError as error:
+                    self.failures.append(f"at {self.world.time:.0f} s: {error}")
+                    await asyncio.sleep(1)
+
+        async with self._host() as (config, ports), connect(app, config=config, ports=ports):
+            await asyncio.gather(*(keep_calling() for _ in range(4)))
+
+    async def roll(self) -> None:
+        await self.operate(lambda: self.authority.roll(time.time(), SystemEntropy()))
+
+    async def finish_roll_and_judge(self) -> None:
+        """No call may fail from now on, and every node must end up with the new root alone."""
+        await self.operate(lambda: self.authority.finish_roll(time.time()))
+        self.calls = 0
+        await asyncio.sleep(LIFETIME_S + 10)
+        if self.failures or self.calls < LIFETIME_S:
+            raise Violation(f"{self.calls} calls succeeded, and these failed: {self.failures[:3]}")
+        for name, node in self.nodes.items():
+            if list(node.runtime.ports.credentials.contexts().roots) != self.authority.fingerprints:
+                raise Violation(f"{name} does not trust the new root alone")
+
+
+async def rotation_drops_no_call(world: World) -> None:
+    cluster = Cluster(world)
+    await cluster.start()
+    await cluster.roll()
+    await asyncio.sleep(LIFETIME_S)
+    await cluster.finish_roll_and_judge()
+
+
+async def rotation_under_faults(world: World) -> None:
+    cluster = Cluster(world)
+    await cluster.start()
+    async with world.storm(LIFETIME_S, classes=FAULTS, hosts=NODES):
+        await cluster.roll()
+        await asyncio.sleep(LIFETIME_S)
+    await asyncio.sleep(LIFETIME_S)
+    cluster.failures.clear()
+    await cluster.finish_roll_and_judge()
+
+
+async def every_certificate_expires(world: World) -> None:
+    """The issuers lose power for longer than any certificate lasts. The cluster recovers by itself."""
+    cluster = Cluster(world)
+    await cluster.start()
+    for name in ISSUERS:
+        world.crash(name)
+    await asyncio.sleep(LIFETIME_S + 20)
+    if not any("expired" in failure for failure in cluster.failures):
+        raise Violation("expired certificates were accepted")
+    await cluster.roll()
+    for name in ISSUERS:
+        world.restart(name)
+    await asyncio.sleep(60)
+    cluster.failures.clear()
+    await cluster.finish_roll_and_judge()
+
+
+async def mutant_keeps_old_connections(world: World) -> None:
+    CallingConnection.rotate = lambda self, outdated: None
+    await rotation_drops_no_call(world)
+
+
+async def mutant_never_renews(world: World) -> None:
+    CertificateBlock._renewable = False
+    await rotation_drops_no_call(world)
