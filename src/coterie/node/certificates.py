@@ -79,7 +79,8 @@ class CertificateBlock(TlsBlock):
                 self.credentials.reload()
             if self._issues:
                 with self._reported("issuing"):
-                    if self._outdated(Authority.load(self._ca).fingerprints):
+                    ca = Authority.load(self._ca)
+                    if self._outdated(ca.fingerprints) and not await self._enrollment.publish(ca):
                         raise InvalidConfiguration(f"{self._ca} is outdated; copy the CA's current file here")
 
     async def _keep_renewing(self) -> None:

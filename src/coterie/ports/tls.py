@@ -22,6 +22,7 @@ class Certificate(msgspec.Struct, frozen=True, gc=False):
     """The issuer's common name."""
     not_before: float
     not_after: float
+    sha256: bytes
 
 
 class Contexts(msgspec.Struct, frozen=True, eq=False):

@@ -69,6 +69,7 @@ class Pending:
         "target",
         "tried",
         "unknown",
+        "unreachable",
         "until",
         "values",
         "wait_s",
@@ -88,6 +89,8 @@ class Pending:
         self.plan: MethodPlan = plan
         self.target: str = call[0]
         self.body: bytes = call[1]
+        self.unreachable: str = ""
+        """Why the last attempt reached no node."""
         self.values: tuple[Any, ...] = values
         """The arguments, as long as the call may be made again without fields that have their default."""
         self.metadata: Metadata | None = metadata
@@ -302,6 +305,7 @@ class Remote:
         """
         if error.outcome is not Outcome.NOT_APPLIED:
             raise error
+        call.unreachable = error.message
         call.tried.append(peer.address)
         call.count_attempt()
 
@@ -355,7 +359,7 @@ class Remote:
             if chosen is not None:
                 return chosen
             if now >= call.until:
-                raise self._no_endpoint(router.endpoints)
+                raise self._no_endpoint(router.endpoints, call.unreachable)
             call.tried.clear()  # All were tried: begin again after a pause, or when the directory changes.
             call.wait_s = min(call.wait_s * 2, _LOOK_AGAIN_S)
             await self._wait_changed(min(call.wait_s * (0.5 + self._entropy.random() / 2), call.until - now))
@@ -403,10 +407,11 @@ class Remote:
         """Return the error that the other node has sent."""
         return self._errors.from_failure(failure)
 
-    def _no_endpoint(self, endpoints: Sequence[Endpoint]) -> Unavailable:
+    def _no_endpoint(self, endpoints: Sequence[Endpoint], why: str) -> Unavailable:
         if endpoints:
             return Unavailable(
-                f"none of the {len(endpoints)} nodes that offer {self._service} can be reached",
+                f"none of the {len(endpoints)} nodes that offer {self._service} can be reached"
+                + (f" ({why})" if why else ""),
                 hint="they may just have died: look at `coterie status`",
                 outcome=Outcome.NOT_APPLIED,
             )

@@ -95,7 +95,7 @@ class Hosts:
         sock = self.socket()
         await asyncio.get_running_loop().sock_connect(sock, (self.network.address(host), PORT))
         reader, writer = await asyncio.open_connection(sock=sock, **options)
-        self._stack.callback(writer.transport.abort)
+        self._stack.callback(_hang_up, writer)
         return reader, writer
 
     async def intercept(self, victim: str, *, to: str = "", change: Callable[[bytes], bytes] = bytes) -> None:
@@ -113,13 +113,18 @@ class Hosts:
             return change(data)
 
         async def relay(client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-            self._stack.callback(to_client.transport.abort)
+            self._stack.callback(_hang_up, to_client)
             node, to_node = await self.connect(to or victim)
             await asyncio.gather(_pump(client, to_node, overhear), _pump(node, to_client, bytes))
 
         sock = self.socket()
         sock.bind((address("attacker"), PORT))
         self._stack.callback((await asyncio.start_server(relay, sock=sock)).close)
+
+
+def _hang_up(writer: asyncio.StreamWriter) -> None:
+    if not writer.is_closing():
+        writer.transport.abort()
 
 
 async def _pump(source: asyncio.StreamReader, target: asyncio.StreamWriter, change: Any) -> None:

@@ -29,6 +29,10 @@ async def test_members_get_through_and_the_log_stays_short(hosts: Hosts) -> None
             sock = stack.enter_context(hosts.socket())
             sock.bind((sources[number % 10], 0))
             await asyncio.get_running_loop().sock_connect(sock, (hosts.network.address("one"), PORT))
+            if number % 500 == 0:  # Wait until the node has accepted them: this is not a test of the backlog.
+                reader, writer = await hosts.connect("one")
+                writer.write_eof()
+                await reader.read()
             if number % 4000 == 1999:
                 calls.append(asyncio.ensure_future(hosts.deposit("gold")))
         assert ["gold"] * 3 in await asyncio.gather(*calls)

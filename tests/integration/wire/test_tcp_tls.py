@@ -17,7 +17,7 @@ from wire_tools import Pki, Wires, call, eventually, foreign_pki, from_key, pack
 from coterie.engines.common.calls import ReceivedRequest, Reply
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import tls
-from coterie.engines.tcp.messages import MAGIC, VERSION, Hello, Reject
+from coterie.engines.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from coterie.ports.wire import Channel
 from coterie.security.pki.credentials import FileCredentials
@@ -193,6 +193,34 @@ async def test_rotation_drops_no_call(wires: Wires, pki: Pki, end: str) -> None:
     client.notify()
     await first.closed
     await eventually(lambda: len(wires.listener.connections) == 1)
+
+
+async def test_a_long_call_outlives_its_certificates(wires: Wires, pki: Pki) -> None:
+    server, client, channel = await pair(wires, pki)
+    first, slow = channel._connection, asyncio.ensure_future(call(channel, "slow", "wait"))
+    await eventually(lambda: channel.pending)
+    for name, end in (("server", server), ("client", client)):
+        pki.host(name, age_s=-HOUR)
+        end.reload()
+    await eventually(lambda: first.tls.peer == server.contexts().certificate)
+    for end in (server, client):
+        end._clock.offset_s = DAY + HOUR / 2
+        end.notify()
+    wires.answers.release.set()
+    assert await slow == "slow"
+
+
+async def test_nobody_else_can_extend_a_connection(wires: Wires, pki: Pki) -> None:
+    server, _, channel = await pair(wires, pki)
+    for name, connection in (("other", channel._connection.tls.name), ("client", bytes(80))):
+        newer: Any = wires.channel(credentials=pki.host(name, age_s=-HOUR))
+        await call(newer)
+        newer._connection.send(Extend(connection))
+        await call(newer)
+    oldest = next(iter(wires.listener.connections))
+    server._clock.offset_s = DAY + HOUR / 2
+    server.notify()
+    assert "expired" in str(oldest.reason)
 
 
 async def test_a_peer_of_a_removed_root_cannot_stay(wires: Wires, pki: Pki) -> None:

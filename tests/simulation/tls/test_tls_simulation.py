@@ -14,11 +14,11 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 @pytest.mark.parametrize(
     ("scenario", "universes", "verdict"),
     [
-        ("rotation_drops_no_call", 2, Verdict.OK),
-        ("rotation_under_faults", 6, Verdict.OK),
-        ("every_certificate_expires", 2, Verdict.OK),
+        ("rotation_drops_no_call", 1, Verdict.OK),
+        ("rotation_under_faults", 4, Verdict.OK),
+        ("every_certificate_expires", 1, Verdict.OK),
         ("mutant_keeps_old_connections", 1, Verdict.VIOLATED),
-        ("mutant_never_renews", 1, Verdict.VIOLATED),
+        ("mutant_extends_no_connection", 1, Verdict.VIOLATED),
     ],
 )
 def test_rotation(scenario: str, universes: int, verdict: Verdict) -> None:

@@ -15,7 +15,6 @@ from coterie import App, CoterieError
 from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp.channel import CallingConnection
 from coterie.node import Node, NodeConfig, Ports, connect
-from coterie.node.certificates import CertificateBlock
 from coterie.node.engines import open_credentials, open_wire
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import NodeCredentials
@@ -35,12 +34,17 @@ class Slow:
     async def work(self) -> None:
         await asyncio.sleep(2)
 
+    async def ticks(self) -> AsyncIterator[int]:
+        while True:
+            yield 1
+            await asyncio.sleep(5)
+
 
 slow = app.client(Slow)
 
 
 class Cluster:
-    """Three nodes, two of which issue, and a client that always has calls under way."""
+    """Three nodes, two of which issue, and a client that always has calls and a stream under way."""
 
     def __init__(self, world: World) -> None:
         NodeCredentials.verify_flags |= NO_CHECK_TIME  # OpenSSL reads the real clock. Our own checks remain.
@@ -95,9 +99,12 @@ class Cluster:
                 await asyncio.sleep(2)
 
     async def _client(self) -> None:
-        async def keep_calling() -> None:
+        async def keep_calling(*, stream: bool) -> None:
             while True:
                 try:
+                    if stream:
+                        async for _ in slow.ticks():
+                            pass
                     await slow.work()
                     self.calls += 1
                 except CoterieError as error:
@@ -105,7 +112,7 @@ class Cluster:
                     await asyncio.sleep(1)
 
         async with self._host() as (config, ports), connect(app, config=config, ports=ports):
-            await asyncio.gather(*(keep_calling() for _ in range(4)))
+            await asyncio.gather(*(keep_calling(stream=not n) for n in range(4)))
 
     async def roll(self) -> None:
         await self.operate(lambda: self.authority.roll(time.time(), SystemEntropy()))
@@ -163,6 +170,6 @@ async def mutant_keeps_old_connections(world: World) -> None:
     await rotation_drops_no_call(world)
 
 
-async def mutant_never_renews(world: World) -> None:
-    CertificateBlock._renewable = False
+async def mutant_extends_no_connection(world: World) -> None:
+    CallingConnection.vouch_for = lambda self, name, others: False
     await rotation_drops_no_call(world)

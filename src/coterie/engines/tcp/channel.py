@@ -13,7 +13,7 @@ from ..common.calling import CallChannel, Calling
 from ._handshake import CallerHandshake
 from .config import Address, WireConfig
 from .connection import TcpConnection
-from .messages import Message, Reconnect
+from .messages import Extend, Message, Reconnect, Welcome
 from .tls import TlsStream
 
 __all__ = ["TcpChannel"]
@@ -53,6 +53,8 @@ class CallingConnection(Calling, TcpConnection):
         proof = self._handshake.receive(message)
         if proof is not None:
             self.send(proof)
+        if self.tls is not None and isinstance(message, Welcome):
+            self.tls.set_name(message.nonce)
         self.established()
         if not self.ready.done():  # The attempt to connect may just have been cancelled.
             self.ready.set_result(None)
@@ -60,13 +62,14 @@ class CallingConnection(Calling, TcpConnection):
     def received_other(self, message: Any) -> None:
         if isinstance(message, Reconnect) and self.tls is not None:
             self.rotate(outdated=True)
+        elif isinstance(message, Extend) and self.tls is not None:
+            self.vouch_for(message.connection, self._channel.replaced)
         else:
             super().received_other(message)
 
     def rotate(self, *, outdated: bool) -> None:
-        if self in self._channel.replaced:
-            if not self.pending and not self.streams:
-                self.close(Unavailable("the connection was replaced"))
+        if self in self._channel.replaced and not self.pending and not self.streams:
+            self.close(Unavailable("the connection was replaced"))
         elif outdated and not self.draining:
             self._channel.reconnect()
 
@@ -136,6 +139,9 @@ class TcpChannel(CallChannel[CallingConnection]):
         if old is not None and old.open:
             self.replaced[old] = None
             old.review()
+        for old in self.replaced:  # A stream may run for longer than any certificate lasts.
+            if old.open and old.tls is not None:
+                connection.send(Extend(old.tls.name))
         return connection
 
     async def _open_connection(self) -> CallingConnection:

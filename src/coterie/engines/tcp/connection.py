@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, cast
 
@@ -286,6 +286,11 @@ class TcpConnection(Connection, asyncio.Protocol):
                 self.abort(error)
             else:
                 self.rotate(outdated=self.tls.outdated)
+
+    def vouch_for(self, name: bytes, others: Iterable[TcpConnection]) -> bool:
+        """Let the connection `name` last as long as this one may. Return whether it is among `others`."""
+        tls = self.tls
+        return tls is not None and any(old.tls is not None and old.tls.extend(name, tls) for old in others)
 
     def received_other(self, message: Any) -> None:
         if isinstance(message, Ping):

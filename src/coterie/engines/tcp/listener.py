@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from math import inf
 from pathlib import Path
+from typing import Any
 
 from ...errors import Outcome, Overloaded, PermissionDenied, Unavailable
 from ...forks import keep_from_children, return_to_children
@@ -16,7 +17,7 @@ from ..common.steps import Steps
 from ._handshake import ListenerHandshake
 from .config import Address, WireConfig
 from .connection import TcpConnection
-from .messages import Message, Reconnect
+from .messages import Extend, Message, Reconnect
 from .tls import HANDSHAKE_RECORD, TlsStream
 
 __all__ = ["TcpListener"]
@@ -76,6 +77,12 @@ class AcceptedConnection(Answering, TcpConnection):
         if outdated:
             self.send(Reconnect())
 
+    def received_other(self, message: Any) -> None:
+        if not isinstance(message, Extend) or self.tls is None:
+            super().received_other(message)
+        elif self.vouch_for(message.connection, self.listener.connections):
+            self.send(message)
+
     def greet(self, message: Message) -> None:
         if self.listener.drained and self.settled:
             raise Unavailable("the node is draining", outcome=Outcome.NOT_APPLIED)
@@ -92,6 +99,7 @@ class AcceptedConnection(Answering, TcpConnection):
         self.listener.end_handshake(self)
         if self.tls is not None and self.tls.peer is not None:
             self.identity = self.tls.peer.identity
+            self.tls.set_name(self._nonce)
         if self.listener.draining:
             self.say_goodbye()
 

@@ -26,6 +26,7 @@ __all__ = [
     "MAGIC",
     "MAX_MESSAGES",
     "VERSION",
+    "Extend",
     "Hello",
     "Message",
     "Ping",
@@ -85,6 +86,12 @@ class Reconnect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """The listener has rotated its certificate or roots, and asks the caller to move to a new connection."""
 
 
+class Extend(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
+    """The sender is an end of that older connection too, so the certificate of this one counts for it."""
+
+    connection: bytes
+
+
 Message: TypeAlias = (
     Hello
     | Welcome
@@ -103,6 +110,7 @@ Message: TypeAlias = (
     | Pong
     | Goodbye
     | Reconnect
+    | Extend
 )
 
 encode: Callable[[Sequence[Message]], bytes] = msgspec.msgpack.Encoder().encode

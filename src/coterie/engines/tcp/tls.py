@@ -50,6 +50,8 @@ class TlsStream:
         self.contexts = credentials.contexts()
         self.peer: Certificate | None = None
         """The peer's certificate, once the handshake is complete."""
+        self.name = b""
+        """What both ends call the connection in `Extend`."""
         self._write = write
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._address = address
@@ -112,6 +114,25 @@ class TlsStream:
             self._trusted_until = min(self._trusted_until, now + _REVERIFY_S)
             if now >= self._trusted_until:
                 raise PermissionDenied("a root is no longer trusted, and the connection is older than that")
+
+    def set_name(self, nonce: bytes) -> None:
+        """Name the connection by the listener's nonce and both certificates, so that no relay shares it."""
+        if self.peer is not None:
+            self.name = nonce + b"".join(sorted((self.peer.sha256, self.contexts.certificate.sha256)))
+
+    def extend(self, name: bytes, newer: TlsStream) -> bool:
+        """Adopt the certificates of `newer`, if this is the connection `name` and has the same peer."""
+        if (
+            name != self.name
+            or not name
+            or not self.peer
+            or not newer.peer
+            or self.peer.identity != newer.peer.identity
+        ):
+            return False
+        self.peer, self.contexts = newer.peer, newer.contexts
+        self._trusted_until = newer._trusted_until
+        return True
 
     def close(self) -> None:
         """Keep the session resumable: OpenSSL discards one that was not shut down."""

@@ -209,6 +209,7 @@ def _describe(certificate: x509.Certificate) -> Certificate:
         issuer=_common_name(certificate.issuer),
         not_before=certificate.not_valid_before_utc.timestamp(),
         not_after=certificate.not_valid_after_utc.timestamp(),
+        sha256=hashlib.sha256(certificate.public_bytes(serialization.Encoding.DER)).digest(),
     )
 
 

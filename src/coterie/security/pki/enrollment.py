@@ -157,7 +157,10 @@ class Enrollment:
         known = 0.0 if entry is None else msgspec.msgpack.decode(entry.value, type=_Roots).changed
         if known < authority.changed:
             put = Put(key, _encode(_Roots(authority.changed, authority.fingerprints)))
-            await self._store.commit(Commit(puts=(put,), checks=(Check(key, version_of(entry)),)))
+            with suppress(
+                Conflict
+            ):  # Another issuer was faster. If its roots are older, we notice and repeat.
+                await self._store.commit(Commit(puts=(put,), checks=(Check(key, version_of(entry)),)))
         return known <= authority.changed
 
     # For issuers
