@@ -47,7 +47,8 @@ async def start_of(log: Log, topic: str, partition: int, start: Start) -> int:
     bounds = await log.bounds(topic, partition)
     if isinstance(start, str):
         return bounds.first if start == "earliest" else bounds.next
-    return min(bounds.next, start if isinstance(start, int) else start.get(partition, bounds.first))
+    offset = start if isinstance(start, int) else start.get(partition, 0)
+    return min(bounds.next, offset or bounds.first)  # Not every engine's offsets begin at 0.
 
 
 async def count_events(log: Log, topic: str, partition: int, start: int, end: int) -> int:

@@ -14,7 +14,9 @@ from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node import Node, NodeConfig, Ports
 from coterie.ports import Engine
+from coterie.ports.log import Record
 from coterie.topics import TopicBlock
+from coterie.topics.positions import start_of
 
 app = App("shop")
 orders = app.topic("orders", int, key=lambda number: str(number % 3), partitions=1)
@@ -101,3 +103,11 @@ async def test_a_group_that_trusts_its_position_is_caught(
     monkeypatch.setattr(f"{__name__}.LONGEST_S", 3.0)
     with pytest.raises((AssertionError, TimeoutError)):
         await check_restored_log(saved=saved)
+
+
+async def test_offset_zero_means_the_oldest_event() -> None:
+    log = MemoryEngine(clock=SystemClock()).log
+    await log.create("orders", 1)
+    await log.append("orders", 0, [Record(b"x")] * 5)
+    await log.trim("orders", 0, 2)
+    assert [await start_of(log, "orders", 0, start) for start in (0, {0: 0}, {}, 3, 9)] == [2, 2, 2, 3, 5]
