@@ -165,7 +165,7 @@ _PLACE = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL
 
 
 def up_to_date(text: str) -> str:
-    """Return `text` with its tables made anew."""
+    """Return `text` with its tables regenerated."""
     return _PLACE.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n{found[3]}", text)
 
 

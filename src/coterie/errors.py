@@ -149,13 +149,13 @@ class Cancelled(CoterieError):
 
 
 class Parked(CoterieError):
-    """The workflow cannot go on by itself: somebody has to look at it, and resume or cancel it."""
+    """The workflow cannot continue by itself: somebody has to look at it, and resume or cancel it."""
 
     code = "parked"
 
 
 class HeuristicOutcome(CoterieError):
-    """A database has ended its part of a transaction otherwise than was decided: somebody has to mend it."""
+    """A database has ended its part of a transaction against the decision: somebody has to fix it."""
 
     code = "heuristic_outcome"
 

@@ -112,7 +112,7 @@ def _git(folder: Path, *arguments: str) -> bytes:
 
 
 def _load_apart(target: str) -> App:
-    """Return an app, and let the next one that is loaded import all modules of its program anew."""
+    """Return an app, and let the next one that is loaded import all modules of its program again."""
     known, path = set(sys.modules), sys.path[:]
     app, _, _ = load(target, {})
     for name in sys.modules.keys() - known:

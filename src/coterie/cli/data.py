@@ -81,7 +81,7 @@ def import_(target: str, source: str, running: bool, replace: bool, json_: bool,
     """Bring the data of TARGET from a file, or from the engine at a URL, to the engine of --engine.
 
     In the end all of it has been read again and compared. Until then no node starts on the engine. An import
-    that was interrupted goes on where it was.
+    that was interrupted resumes where it stopped.
 
     Other users of the machine can see command lines. Put URLs with a password into the environment:
     COTERIE_SOURCE for the source, COTERIE_ENGINE for the engine.

@@ -46,7 +46,7 @@ def command() -> None:
 def list_(target: str, json_: bool, **options: Any) -> None:
     """List locks, elections, read-write locks and semaphores: holders, tokens, waiters and ages.
 
-    Tasks that wait for each other for ever are named below; then the exit code is 1.
+    Tasks that wait for each other forever are named below; then the exit code is 1.
     """
     app, config, _ = load(target, options)
     stuck: list[Deadlock] = []

@@ -1,4 +1,4 @@
-"""What `coterie sim` tells: to people as it goes on, to machines as one object at the end."""
+"""What `coterie sim` tells: to people as it runs, to machines as one object at the end."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Restarts:
 
     The wait doubles with each death, so that a node that cannot run does not keep the machine busy.
     It is given up when it has died `limit` times within `within_s`, and at once when it says that its
-    configuration is wrong before it was ever ready: that does not mend itself.
+    configuration is wrong before it was ever ready: that does not fix itself.
     """
 
     def __init__(

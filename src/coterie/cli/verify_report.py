@@ -1,4 +1,4 @@
-"""What `coterie verify` tells: to people while it goes on and after it, to machines as one object."""
+"""What `coterie verify` tells: to people while it runs and after it, to machines as one object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Length-prefixed frames: a 32-bit big-endian length, then so many bytes. Pure: bytes in, frames out."""
+"""Length-prefixed frames: a 32-bit big-endian length, then that many bytes. Pure: bytes in, frames out."""
 
 from __future__ import annotations
 

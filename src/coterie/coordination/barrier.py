@@ -1,4 +1,4 @@
-"""Barriers: a number of tasks that go on together, as soon as all of them have arrived."""
+"""Barriers: a number of tasks that continue together, as soon as all of them have arrived."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Barrier:
         round = await app.barrier("loaded", 3).wait()
 
     Each party has an entry under the lease of its node. Its value says that the party has arrived, or in
-    which round it may go on. One commit lets all parties go on, and demands that all their entries are still
+    which round it may continue. One commit releases all parties, and demands that all their entries are still
     there: so at that moment all of them were alive and waiting.
     """
 
@@ -94,13 +94,13 @@ class Barrier:
                 if round_ != _ARRIVED:
                     return round_
                 arrived = sorted((version, each) for each, (round_, version) in entries.items() if not round_)
-                # The party that makes them complete lets all of them go on.
+                # The party that makes them complete lets all of them continue.
                 if len(arrived) >= self.parties and arrived[self.parties - 1][1] == key:
                     await self._let_go(here, prefix, [each for _, each in arrived[: self.parties]])
         raise Unavailable("the engine has ended the watch of the barrier", outcome=Outcome.NOT_APPLIED)
 
     async def _let_go(self, here: Coordination, prefix: str, keys: list[str]) -> None:
-        """Try to let the parties with these keys go on. If one has left, the next batch shows it."""
+        """Try to let the parties with these keys continue. If one has left, the next batch shows it."""
         last = await here.store.get(prefix + "round")
         entries = [await here.store.get(key) for key in keys]
         present = [entry for entry in entries if entry is not None and _decode(entry.value) == _ARRIVED]

@@ -62,7 +62,7 @@ class Coordination:
             most_waiting=most_waiting,
         )
         self.retention: Retention = Retention(store, JOURNAL_S)
-        """Keeps what scheduled runs have changed in mind, for other nodes to go on from."""
+        """Records what scheduled runs have changed, so that other nodes can resume them."""
         self.numbers: dict[tuple[str, int], Any] = {}
         """The numbers that this node has taken from each sequence, by its name and the size of its blocks."""
         self._id = entropy.identifier()[-6:].lower()

@@ -243,7 +243,7 @@ def due(schedule: Schedule, after: float, now: float, *, most: int) -> tuple[lis
     while moment <= now:
         found.append(moment)
         if len(found) > most:
-            # Far behind: go on near the end, but well before the last `most`. The ticks of a schedule are
+            # Far behind: continue near the end, but well before the last `most`. The ticks of a schedule are
             # about equally dense everywhere.
             nearer = now - 1.5 * (found[-1] - found[0])
             cut = True

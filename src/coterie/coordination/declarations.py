@@ -88,7 +88,7 @@ class CoordinationDeclarations(Declarations):
     def leader(self, name: str) -> Callable[[D], D]:
         """Declare an `async def f(lease)` that runs on one node only: the one that leads the election `name`.
 
-        The function is cancelled when the lease is lost or the node drains. When it returns, the node goes on
+        The function is cancelled when the lease is lost or the node drains. When it returns, the node keeps
         leading and does not run it again. When it raises, another node may lead.
         """
         checked_name("a leader", name)

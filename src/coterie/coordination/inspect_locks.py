@@ -1,8 +1,8 @@
-"""All locks of an app: who holds them, who waits for whom, and which tasks wait for each other for ever.
+"""All locks of an app: who holds them, who waits for whom, and which tasks wait for each other forever.
 
 Deadlocks are found by reducing the graph of who waits for whom (Holt, "Some Deadlock Properties of Computer
 Systems", 1972): a task that waits for nobody will end some day, and so will those that wait only for such
-tasks. The tasks that are left wait for ever. The owner in each entry tells which requests are of one task.
+tasks. The tasks that are left wait forever. The owner in each entry tells which requests are of one task.
 What a task waits for on behalf of another one (a call, a child task) is not seen.
 """
 
@@ -50,7 +50,7 @@ class Queue(msgspec.Struct, frozen=True):
 
 
 class Deadlock(msgspec.Struct, frozen=True):
-    """Tasks that wait for each other for ever: each holds what the one before it waits for."""
+    """Tasks that wait for each other forever: each holds what the one before it waits for."""
 
     cycle: tuple[tuple[Queued, Queue], ...]
     """The request of each task that waits, and the queue that it waits in."""
@@ -82,7 +82,7 @@ def read_queues(entries: Iterable[Entry], prefix: str) -> list[Queue]:
 
 
 def deadlocks(queues: Sequence[Queue]) -> list[Deadlock]:
-    """Return the cycles of tasks that wait for each other for ever."""
+    """Return the cycles of tasks that wait for each other forever."""
     waits: dict[str, list[tuple[Queued, Queue]]] = {}
     for queue in queues:
         for queued in queue.requests:

@@ -28,5 +28,5 @@ class LeaderFunction(msgspec.Struct, frozen=True, eq=False):
             _log.info("this node leads %r with the token %d", self.name, lease.token)
             with operations.begin("lead", self.name, lease):
                 await self.function(lease)
-            # The work is done. The node goes on leading, so that no other one does it again.
+            # The work is done. The node keeps leading, so that no other one does it again.
             await lease.wait_lost()

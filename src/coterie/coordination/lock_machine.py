@@ -9,7 +9,7 @@ fencing token, so tokens rise in the order in which the lock is held. When a nod
     semaphore   granted if fewer than `places` are ahead   else it waits until any of them is gone
 
 The first two rows are the lock recipes of Hunt et al., "ZooKeeper: Wait-free coordination for Internet-scale
-systems" (2010): each waiter watches one entry, so a release wakes only those that can go on.
+systems" (2010): each waiter watches one entry, so a release wakes only those that can continue.
 """
 
 from __future__ import annotations

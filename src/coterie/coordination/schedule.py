@@ -103,7 +103,7 @@ class Job:
         return [] if entry is None else list(read_record(entry.value).runs)
 
     async def pause(self) -> None:
-        """Begin no further tick, on any node, until `resume`. Runs under way go on."""
+        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
         await self._pause(paused=True)
 
     async def resume(self) -> None:
@@ -175,7 +175,7 @@ class JobRunner:
         self._runs: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
-        """Decide tick after tick, for ever. When it is cancelled, it cancels the runs under way."""
+        """Decide tick after tick, forever. When it is cancelled, it cancels the runs under way."""
         background = Background(self._here.entropy.random)
         background.run(f"the view of the schedule {self._job.name!r}", self._follow)
         try:

@@ -231,7 +231,7 @@ def _compare_clocks(
         return None
     silent_from = schedule.next_after(record.tick) + _SKEW_S
     if node != record.node and theirs < silent_from:
-        return Wait(now + silent_from - theirs)  # One clock is wrong: the others go on as long as they can.
+        return Wait(now + silent_from - theirs)  # One clock is wrong: the others continue while they can.
     if now > theirs:
         return None
     # The other clock was ahead. Go on by this one, from the moment of that decision.

@@ -30,7 +30,7 @@ __all__ = ["Session", "Sessions"]
 T = TypeVar("T")
 
 _IDLE_RENEWALS = 10
-"""After so many renewals in a row with nothing held, a session gives its lease back."""
+"""After this many renewals in a row with nothing held, a session gives its lease back."""
 _MOST_KEYS = 100
 """How many keys one commit names."""
 

@@ -77,7 +77,7 @@ class SettingsFeed(Generic[M]):
         try:
             newest = self._settings.read(value)
         except CoterieError as error:
-            # A node with a newer program may have set it. This one goes on with what it had.
+            # A node with a newer program may have set it. This one continues with what it had.
             self.rejected = error.message
             _log.error("%s: kept version %d: %s", self._settings, self.newest.number, error)
             return

@@ -202,7 +202,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         # Between chunks, h11 and a proxy may read a lone CR or LF in different ways, and then disagree about
         # where the next request begins.
         doubtful = self._lone_line_ends and self._request is not None and self._request.chunked
-        # A client that waits for permission to send its body may also go on with the next request instead.
+        # A client that waits for permission to send its body may also continue with the next request instead.
         return self.shared.draining or doubtful or self._http.they_are_waiting_for_100_continue
 
     @property

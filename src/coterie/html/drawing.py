@@ -55,7 +55,7 @@ class Drawing:
         self.add("text", text, class_=style or None, x=x, y=y, text_anchor=anchor, tip=tip)
 
     def path(self, x: float, y: float, steps: str, style: str, *, tip: str = "") -> None:
-        """Add a path that begins at a point and goes on by `steps`, in the language of SVG."""
+        """Add a path that begins at a point and continues by `steps`, in the language of SVG."""
         self.add("path", class_=style, d=f"M{x:.1f} {y:.1f}{steps}", tip=tip)
 
     def render(self, label: str, **attributes: str) -> Markup:

@@ -160,5 +160,5 @@ class Membership:
     def _tell(self, event: Event) -> None:
         try:
             self._on_event(event)
-        except Exception:  # noqa: BLE001 - the view goes on, whatever a listener does
+        except Exception:  # noqa: BLE001 - the view continues, whatever a listener does
             _log.exception("a listener to the members of the cluster failed at %s", event)

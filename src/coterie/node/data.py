@@ -1,7 +1,7 @@
 """Moves the data of an app between engines, or between an engine and a file.
 
 An import compares what there is with what there should be, in the order of the keys, and writes only the
-differences. It does so again until there are none. So one that was interrupted goes on where it was, one that
+differences. It does so again until there are none. So an interrupted one resumes where it stopped, one that
 began while nodes were running ends with a short round, and all that was written has been read again.
 
 Leases and what nodes hold under them are not data: locks, memberships, and claims of calls under way.
@@ -197,7 +197,7 @@ async def _open_any_format(url: str, *, clock: Clock, entropy: Entropy) -> Engin
 async def export_data(data: EngineData, path: Path, progress: Progress = _ignore) -> Difference:
     """Write the data to a file that must not exist, and compare the two; return how much it is.
 
-    Nodes must not run. An export that was interrupted goes on where it was.
+    Nodes must not run. An export that was interrupted resumes where it stopped.
     """
     if path.exists():
         raise AlreadyExists(f"there is a file {path} already", hint="name another one, or delete it")

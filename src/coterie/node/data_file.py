@@ -28,7 +28,7 @@ class _Head(msgspec.Struct, frozen=True, tag_field="is", tag="data"):
 
 
 class Item(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="is", tag="entry"):
-    """An entry of the Store. If `kept_s` is not 0, it vanishes so many seconds after it was imported."""
+    """An entry of the Store. If `kept_s` is not 0, it vanishes this many seconds after it was imported."""
 
     key: str
     value: bytes
@@ -149,7 +149,7 @@ class DataFile:
 
 
 class Writer:
-    """Writes a file at `path`. If there is an unfinished one, it goes on after the last of its entries."""
+    """Writes a file at `path`. If there is an unfinished one, it continues after the last of its entries."""
 
     def __init__(self, path: Path, app: str) -> None:
         self.last_key: str = ""

@@ -1,4 +1,4 @@
-"""Serves data that was imported from another engine: versions go on where they ended there."""
+"""Serves data that was imported from another engine: versions continue where they ended there."""
 
 from __future__ import annotations
 

@@ -211,7 +211,7 @@ def no_partition(topic: str, partition: int, partitions: int) -> NotFound:
 
 
 def clamp_offset(offset: int) -> int:
-    """Return the nearest offset that every engine can store. No partition has so many records."""
+    """Return the nearest offset that every engine can store. No partition has that many records."""
     if type(offset) is not int:
         raise InvalidArgument(f"an offset must be an int, not {offset!r}")
     return max(0, min(offset, 2**52))

@@ -49,7 +49,7 @@ class Branch(Protocol):
     def connection(self) -> SqlConnection: ...
 
     async def number(self) -> str:
-        """Return what the database calls the transaction for ever; empty if it has written nothing."""
+        """Return what the database calls the transaction forever; empty if it has written nothing."""
         ...
 
     async def prepare(self, name: str) -> None:

@@ -138,7 +138,7 @@ class Breaker:
             return True
         if self.state is BreakerState.OPEN:
             return now >= self._opened_until
-        # A probe whose end was never recorded must not shut the endpoint out for ever.
+        # A probe whose end was never recorded must not shut the endpoint out forever.
         overdue = now >= self._probing_since + self._config.longest_open_s
         return self._probing < self._config.probes or overdue
 

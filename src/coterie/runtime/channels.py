@@ -37,7 +37,7 @@ class Channels(dict[str, Channel]):
         await asyncio.gather(*self._closing)
 
     def drop(self, address: str) -> None:
-        """Begin to close the channel to `address`, also if calls are under way."""
+        """Begin to close the channel to `address`, even if calls are under way."""
         closing = asyncio.create_task(self.pop(address).close(), name=f"coterie-close {address}")
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)

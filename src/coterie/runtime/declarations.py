@@ -29,7 +29,7 @@ class _Started(Protocol):
 
 @runtime_checkable
 class Startable(Protocol):
-    """What a schedule starts once for each tick, and what then goes on by itself: a workflow."""
+    """What a schedule starts once for each tick, and what then continues by itself: a workflow."""
 
     def on_schedule(self, name: str) -> Callable[[float], Awaitable[_Started]]:
         """Return what starts the run of the schedule `name` for a tick, unless there is one.

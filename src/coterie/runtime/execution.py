@@ -95,7 +95,7 @@ class GlobalTransactions(Protocol):
         """Return once the databases have ended a transaction: whether it has committed, None if it is over.
 
         Nobody can commit it afterwards if it was not decided. Raises `Unavailable` if a database does not
-        answer, and `HeuristicOutcome` if somebody has to mend one.
+        answer, and `HeuristicOutcome` if somebody has to fix one.
         """
         ...
 

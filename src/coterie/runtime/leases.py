@@ -24,7 +24,7 @@ class StoreLease:
         self.id: int = id_
         self.ttl_s: float = ttl_s
         self.renewed_at: float = renewed_at
-        """When the last renewal began, by `Clock.boottime`, which goes on while the machine sleeps."""
+        """When the last renewal began, by `Clock.boottime`, which continues while the machine sleeps."""
         self._store = store
         self._clock = clock
 

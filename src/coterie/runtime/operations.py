@@ -153,7 +153,7 @@ class Observer:
     """Follows operations of the `kinds` that it names. Its methods run within the operation: be quick.
 
     An error of Coterie that `began` raises refuses the operation, which then does not take place. Whatever
-    else an observer raises is logged, and the operation goes on.
+    else an observer raises is logged, and the operation continues.
     """
 
     kinds: frozenset[Kind] = KINDS

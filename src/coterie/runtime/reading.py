@@ -1,4 +1,4 @@
-"""Reads of the Store that several blocks make: all that is under a prefix, once or for ever."""
+"""Reads of the Store that several blocks make: all that is under a prefix, once or forever."""
 
 from __future__ import annotations
 

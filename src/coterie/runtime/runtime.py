@@ -110,7 +110,7 @@ class Runtime:
         raise LookupError(f"no {kind.__name__} runs here")
 
     async def open(self) -> None:
-        """Make the app's handles work. `close` what was opened, also when this raises."""
+        """Make the app's handles work. `close` what was opened, even when this raises."""
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()

@@ -188,7 +188,7 @@ class Router:
         """Count an attempt that was cancelled because a hedge at another endpoint has answered first.
 
         It would have taken longer than `took_s`. If it did not count as much longer, a slow endpoint would
-        seem hardly slower than the others and go on getting calls.
+        seem hardly slower than the others and keep getting calls.
         """
         self._loads.measured(peer.load, now, _OUTRUN * took_s, failed=False)
 

@@ -271,7 +271,7 @@ class Groups:
         return {unit: plan for unit, plan in planned.items() if plan and plan != before[unit]}
 
     async def _plan(self) -> NoReturn:
-        """Write plans when members come and go, for ever."""
+        """Write plans when members come and go, forever."""
         store = self.runtime.ports.store
         while True:
             self._to_plan.clear()

@@ -129,7 +129,7 @@ class Item(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
 
 
 class Credit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """The peer may send so many more items of the stream `id`."""
+    """The peer may send this many more items of the stream `id`."""
 
     id: Id
     items: int

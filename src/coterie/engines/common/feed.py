@@ -59,7 +59,7 @@ class Feed:
         return any(key.startswith(watch.prefix) for watch in self.watches for key in keys)
 
     def lose_track(self) -> None:
-        """Let all watches begin anew: they may have missed something, or the store was closed."""
+        """Let all watches start over: they may have missed something, or the store was closed."""
         for watch in self.watches:
             watch.lose_track()
 
@@ -135,7 +135,7 @@ class FeedWatch(Watch):
             await asyncio.sleep(_RETRY_S)  # a watch outlives an outage
             return None
         except BaseException:
-            self.lose_track()  # Cancelled, or refused for good: whoever asks again begins anew.
+            self.lose_track()  # Cancelled, or refused for good: whoever asks again starts over.
             raise
         finally:
             beginning.cancel()

@@ -3,7 +3,7 @@
 Most handlers never wait, and a task for each would cost as much as the call itself. Python 3.12 has eager
 tasks for that. On 3.11 a spare task stands ready: the first step runs by hand with that task as the current
 one, so that `asyncio.current_task()`, `asyncio.timeout()` and task groups work in it. If the coroutine waits,
-the spare task goes on with it; otherwise it stands ready for the next one.
+the spare task continues with it; otherwise it stands ready for the next one.
 """
 
 from __future__ import annotations

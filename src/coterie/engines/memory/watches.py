@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 __all__ = ["MAX_BUFFERED_CHANGES", "MemoryWatch"]
 
 MAX_BUFFERED_CHANGES = 1024
-"""How many changes a watch buffers for a slow reader. If there are more it begins anew with a snapshot."""
+"""How many changes a watch buffers for a slow reader. If there are more it starts over with a snapshot."""
 
 
 class MemoryWatch(Watch):

@@ -34,7 +34,7 @@ class _Behind(Exception):
 
 
 class Follower:
-    """Follows the stream while its feed has watches. When it loses track, they begin anew with a snapshot."""
+    """Follows the stream while its feed has watches. When it loses track, they start over with a snapshot."""
 
     def __init__(self, jetstream: JetStream, keyspace: Keyspace, source: Source, prefix: str) -> None:
         self.feed: Feed = Feed(source, self._follow)

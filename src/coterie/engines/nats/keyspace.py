@@ -30,7 +30,7 @@ _AT_ONCE = 256
 """How many subjects are named in one request, which must fit a message."""
 _MAX_ANSWER_BYTES = 32 * 1024 * 1024
 _DELETED_S = 60.0
-"""How long the stream keeps the message that deletes a key. A watch that is further behind begins anew."""
+"""How long the stream keeps the message that deletes a key. A watch that is further behind starts over."""
 _MAX_DELETED = 65_536
 _EXPECTED = "Nats-Expected-Last-Subject-Sequence"
 _TTL = "1h"

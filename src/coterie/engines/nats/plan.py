@@ -23,7 +23,7 @@ class Lease(msgspec.Struct, array_like=True):
     ttl_ms: int
     renewals: int = 0
     keys: list[str] = msgspec.field(default_factory=list)
-    """The keys that were written with the lease. Some may have been deleted or written anew since."""
+    """The keys that were written with the lease. Some may have been deleted or written again since."""
     ended: bool = False
     """Whether the lease has ended, and the rest of its entries are still to be deleted."""
 

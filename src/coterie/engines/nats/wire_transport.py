@@ -198,7 +198,7 @@ class WireTransport(Connection):
         return not (answer.headers and answer.headers.get("Status") == "503")
 
     async def serve(self, subject: str, take: Callable[[Msg], Awaitable[None]]) -> None:
-        """Pass messages for `subject` to `take`, also after a reconnection."""
+        """Pass messages for `subject` to `take`, even after a reconnection."""
         self.served[subject] = take
         with suppress(NatsError, OSError):  # A lost connection restores the subscription when it is back.
             self._subscriptions[subject] = await self.client.subscribe(subject, cb=take)

@@ -64,7 +64,7 @@ class Connection:
         If it is not `idempotent` it is not repeated once its outcome is unknown. Raises `Unavailable` with
         the true outcome, and `AlreadyApplied`.
         """
-        # In a task of its own, which goes on when the caller is cancelled. asyncpg would otherwise cancel the
+        # In its own task, which continues when the caller is cancelled. asyncpg would otherwise cancel the
         # statement on the server, and keep the connection busy with that.
         fetching = self._loop.create_task(self.fetch_in_turn(statement, values, deadline, idempotent))
         try:

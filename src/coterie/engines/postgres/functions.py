@@ -35,7 +35,7 @@ CREATE TABLE @.records (topic bigint, partition int, number bigint, time double 
 INSERT INTO @.meta VALUES (true, {format});
 """
 
-# `synchronous_commit = off` would acknowledge what is not on the disk; it is mended for this transaction.
+# `synchronous_commit = off` would acknowledge what is not on the disk; it is fixed for this transaction.
 _SAFE = """
   IF current_setting('synchronous_commit') = 'off' THEN
     PERFORM set_config('synchronous_commit', 'on', true);

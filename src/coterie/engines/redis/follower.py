@@ -1,6 +1,6 @@
 """Reads what any client commits and appends, on a connection of its own.
 
-The scripts write every commit and append to two streams. When the connection is lost, the follower goes on in
+The scripts write every commit and append to two streams. When the connection is lost, the follower resumes
 them where it was. Watches begin again with a snapshot only if the server has trimmed what they missed, or is
 another server.
 """
@@ -28,7 +28,7 @@ __all__ = ["Follower"]
 _BLOCK_S = 2.0
 """How long the server waits for something new before it answers that there is nothing."""
 _MANY_APPENDS = 512
-"""If the server returns so many appends at once, it may have trimmed earlier ones."""
+"""If the server returns this many appends at once, it may have trimmed earlier ones."""
 
 
 class Follower:
@@ -62,7 +62,7 @@ class Follower:
             self._ready.exception()  # It may be that nobody waits.
 
     def begin_again(self) -> None:
-        """Let all watches begin anew, within two seconds: the server was emptied, and revisions fell."""
+        """Let all watches start over, within two seconds: the server was emptied, and revisions fell."""
         self._identity = ""
 
     async def _run(self) -> None:

@@ -36,7 +36,7 @@ class Notifier:
                 self.feed.publish(revision, changes)
 
     def resync(self) -> None:
-        """Start anew because commits may have been missed: each watch with a snapshot."""
+        """Start over because commits may have been missed: each watch with a snapshot."""
         if self.feed is not None:
             self.feed.lose_track()
         self.readers.wake_all()

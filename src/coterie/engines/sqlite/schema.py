@@ -36,7 +36,7 @@ INSERT INTO meta VALUES ('revision', 0), ('next_lease', 1), ('next_topic', 1), (
 """
 # `ends` of a lease is in seconds since the boot that meta.boot names, `seen` of a session by the monotonic
 # clock of that boot. A topic's id is never used again, so that readers of a deleted topic never see the
-# records of one that was made anew.
+# records of one that was recreated.
 
 
 def connect(config: SqliteConfig, *, writer: bool) -> sqlite3.Connection:
@@ -124,7 +124,7 @@ def _log_of(path: Path) -> Path:
 class OpenFile:
     """The database as a connection has it open, to notice that somebody has removed or replaced it.
 
-    SQLite goes on with the files that it has opened, though no other process can find them any more, and
+    SQLite continues with the files that it has opened, though no other process can find them any more, and
     though somebody has copied another file over them.
     """
 
@@ -217,7 +217,7 @@ def _look(path: Path) -> None:
         ) from error
     except sqlite3.DatabaseError as error:
         if error.sqlite_errorname.startswith("SQLITE_CORRUPT"):
-            return  # Or its writer died in a checkpoint, and the log, which was not looked at, mends it.
+            return  # Or its writer died in a checkpoint, and the log, which was not looked at, fixes it.
         raise CorruptData(
             f"{path} is no SQLite database, or a damaged one; it was left as it is ({error})",
             hint="restore it from a backup, or name another file",

@@ -27,7 +27,7 @@ _log = logging.getLogger("coterie.sqlite")
 T = TypeVar("T")
 
 _MOST_NEWS = 1024
-"""How many transactions may wait for this process to hear of them. After that it begins its watches anew."""
+"""How many transactions may wait for this process to hear of them. After that it restarts its watches."""
 
 _QUICK_S = 0.002
 """To wake another thread and to be woken by it takes about a tenth of this time."""

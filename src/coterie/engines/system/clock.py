@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 __all__ = ["SystemClock"]
 
-# macOS has no CLOCK_BOOTTIME; its CLOCK_MONOTONIC, unlike `time.monotonic`, goes on while it sleeps.
+# macOS has no CLOCK_BOOTTIME; its CLOCK_MONOTONIC, unlike `time.monotonic`, continues while it sleeps.
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 

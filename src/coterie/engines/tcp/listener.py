@@ -31,7 +31,7 @@ class AcceptedConnection(Answering, TcpConnection):
 
     listener: TcpListener
     portion = 64
-    # So that the caller can go on with the first answers while it gets the next ones.
+    # So that the caller can continue with the first answers while it gets the next ones.
 
     def __init__(self, listener: TcpListener, nonce: bytes) -> None:
         TcpConnection.__init__(self, listener.config)
@@ -112,7 +112,7 @@ class AcceptedConnection(Answering, TcpConnection):
         return self.greeted or (not self.listener.drained and self.listener.may_warn(str(self.reason)))
 
     # A caller that does not read its answers may not ask for more. The calling end does not do the same: two
-    # ends that both wait for the other to read would wait for ever.
+    # ends that both wait for the other to read would wait forever.
 
     def pause_writing(self) -> None:
         super().pause_writing()

@@ -1,4 +1,4 @@
-"""Fixtures for an engine that is opened by URL. Each client opens it anew, as another process would."""
+"""Fixtures for an engine that is opened by URL. Each client opens it again, as another process would."""
 
 from __future__ import annotations
 

@@ -185,7 +185,7 @@ class World:
             self.restart(name)
 
     def forget(self, name: str) -> None:
-        """Let `restart` and `revive` start nothing on a host. What runs goes on."""
+        """Let `restart` and `revive` start nothing on a host. What runs continues."""
         self._restarts.pop(name, None)
 
     def slow(self, name: str, step_s: float) -> None:
@@ -211,7 +211,7 @@ class World:
             self.later(duration_s, lambda: _resume(paused))
 
     def resume(self, name: str) -> None:
-        """Let paused processes go on."""
+        """Let paused processes continue."""
         self.note("resume", name)
         for process in self.host(name).running:
             process.resume()

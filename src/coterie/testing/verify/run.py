@@ -44,7 +44,7 @@ class WorkloadRun:
 
 
 class Run:
-    """One run on a system that is up. `phase` and the counts may be read while it goes on."""
+    """One run on a system that is up. `phase` and the counts may be read while it runs."""
 
     def __init__(self, config: VerifyConfig, system: System, plan: Sequence[Fault] | None = None) -> None:
         self.config: VerifyConfig = config

@@ -28,7 +28,7 @@ class Session:
         self._lock = asyncio.Lock()
 
     async def open(self) -> Target:
-        """Open the engine unless it is open; open it anew if the system has moved. Raises as engines do."""
+        """Open the engine unless it is open; open it again if the system has moved. Raises as engines do."""
         async with self._lock:
             if self._target is None or self._generation != self._system.generation:
                 await self._close()

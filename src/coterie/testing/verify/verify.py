@@ -44,7 +44,7 @@ async def verify(
             watch(run)
         await run.carry_out()
         elapsed_s = run.now()
-    # Judging can take seconds. A thread keeps the event loop free to show that it goes on.
+    # Judging can take seconds. A thread keeps the event loop free to show that it continues.
     run.phase = "judging"
     return await asyncio.to_thread(_judge, run, elapsed_s, histories)
 

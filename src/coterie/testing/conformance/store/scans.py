@@ -169,7 +169,7 @@ async def a_scan_shows_whole_entries(fixture: StoreFixture) -> None:
 
 @check
 async def a_page_is_no_older_than_its_revision(fixture: StoreFixture) -> None:
-    """Every commit up to a page's `revision` is in the page, also while others write."""
+    """Every commit up to a page's `revision` is in the page, even while others write."""
     store, other = fixture.store, await fixture.connect()
     await put(store, "key")
 

@@ -98,7 +98,7 @@ async def changes_follow_in_order(fixture: StoreFixture) -> None:
 
 @check(when=multi_key)
 async def a_batch_never_splits_a_commit(fixture: StoreFixture) -> None:
-    """The changes of one commit come in one batch, also while several clients write."""
+    """The changes of one commit come in one batch, even while several clients write."""
     store, other = fixture.store, await fixture.connect()
     keys = [f"k{i}" for i in range(6)]
 
@@ -194,7 +194,7 @@ async def a_watch_sees_a_lease_revoked(fixture: StoreFixture) -> None:
 
 @check
 async def closing_ends_a_waiting_watch(fixture: StoreFixture) -> None:
-    """`aclose` ends the iteration, also while `__anext__` waits, and may be called again."""
+    """`aclose` ends the iteration, even while `__anext__` waits, and may be called again."""
     store = fixture.store
     async with _watching(store) as (watch, _replay), background(anext(watch)) as waiting:
         await asyncio.sleep(0.02)

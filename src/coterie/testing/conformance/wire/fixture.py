@@ -221,7 +221,7 @@ async def leave(stream: AsyncIterator[bytes]) -> None:
 
 
 async def wait_pending(count: int, channel: Channel, listener: Listener) -> None:
-    """Wait until both ends count so many calls: a reply may arrive before its sender has noted it."""
+    """Wait until both ends count this many calls: a reply may arrive before its sender has noted it."""
 
     async def so() -> bool:
         return channel.pending == listener.pending == count

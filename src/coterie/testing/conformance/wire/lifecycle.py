@@ -43,7 +43,7 @@ async def closing_the_listener_loses_its_calls(fixture: WireFixture) -> None:
 
 @check
 async def closing_the_channel_loses_its_calls(fixture: WireFixture) -> None:
-    """When a channel closes, its running calls raise `Unavailable`; other channels go on."""
+    """When a channel closes, its running calls raise `Unavailable`; other channels continue."""
     async with connected(fixture) as (service, listener, channel):
         other = (await fixture.connect()).connect(listener.address)
         kept = asyncio.create_task(call(other, "wait", "kept"))

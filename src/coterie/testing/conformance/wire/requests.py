@@ -83,7 +83,7 @@ async def the_request_arrives_as_it_was_sent(fixture: WireFixture) -> None:
             expect_equal(request.target, target, "the target")
             expect_equal(request.metadata or Metadata(), metadata or Metadata(), "the metadata")
             late = (request.deadline or 0.0) - (began + timeout_s)
-            # It is anchored anew where it arrives, so it may shift by the time under way, and by rounding.
+            # It is anchored again where it arrives, so it may shift by the time under way, and by rounding.
             expect(-0.01 <= late <= loop.time() - began + 0.01, f"the deadline arrived {late:.3f} s late")
             expect(request.peer, f"the peer is {request.peer!r}")
 
@@ -101,7 +101,7 @@ async def a_failure_crosses_whole(fixture: WireFixture) -> None:
 
 @check
 async def a_bug_in_a_handler_is_a_failure(fixture: WireFixture) -> None:
-    """Any other error of a handler reaches its caller as a `Failure`, and the listener goes on."""
+    """Any other error of a handler reaches its caller as a `Failure`, and the listener continues."""
     async with connected(fixture) as (_service, listener, channel):
         for _ in range(3):
             failure = await _failure(channel, "bug")
@@ -256,7 +256,7 @@ async def nodes_can_call_each_other_in_circles(fixture: WireFixture) -> None:
 async def bodies_are_limited(fixture: WireFixture) -> None:
     """Requests and replies of `max_body_bytes` pass; a larger one is `TooLarge` and not delivered."""
     most = fixture.wire.guarantees.max_body_bytes
-    largest = b"x" * (most - 5)  # msgpack puts 5 bytes before so many
+    largest = b"x" * (most - 5)  # msgpack puts 5 bytes before that many
     async with connected(fixture) as (service, _listener, channel):
         waiting = asyncio.create_task(call(channel, "wait", "under way"))
         await service.wait_running(1)

@@ -26,7 +26,7 @@ def check_log(intervals: Iterable[Interval], *, at_least_once: bool = False, fre
     """Decide whether each key is a log (a partition) of distinct records.
 
     `append` returns the offset of its record, or null. `read` returns `[offset, value]` pairs; its
-    argument is the offset that it begins at, or null to go on from where its process last read, until
+    argument is the offset that it begins at, or null to continue from where its process last read, until
     a `seek`. Violated if two records have one offset, one record has two (unless `at_least_once`: a
     producer that tries again), a record comes from nowhere, an append that began after another ended
     has a lower offset, or a read goes back, or passes over the offset of a record that is in the log:

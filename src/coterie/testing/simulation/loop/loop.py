@@ -5,7 +5,7 @@ What differs from the loop that programs run on is how callbacks are scheduled: 
 
 Time moves only when nothing is left to do at the present moment, and then at once to the next timer,
 so an hour of waiting costs nothing. Each pass over the ready callbacks takes `PASS_S` of virtual
-time, as it would on a real machine, so that a loop which spins on `sleep(0)` sees time go on.
+time, as it would on a real machine, so that a loop which spins on `sleep(0)` sees time pass.
 
 Everything runs in a `Scope`, inherited by what it schedules, which is how one loop carries many
 hosts: a killed or paused host is a scope whose gate is shut. Order is the order of scheduling, the
@@ -72,7 +72,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.blocking: bool = False
         """Whether a function runs that would run in a thread."""
         self.refusals: list[Refused] = []
-        """What programs were refused, also if they caught the error."""
+        """What programs were refused, even if they caught the error."""
         self._world_context = contextvars.copy_context()
         self._world_context.run(SCOPE.set, self.world)
         self._now = start_s
@@ -111,7 +111,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.call_soon(callback, *args, context=context)
 
     def run_blocking(self, function: Callable[[], object]) -> None:
-        """Run a function that would run in a thread: it may sleep, and others go on meanwhile."""
+        """Run a function that would run in a thread: it may sleep, and others continue meanwhile."""
         began, before, self.blocking = self._now, self.blocking, True
         try:
             function()

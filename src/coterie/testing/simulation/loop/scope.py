@@ -45,7 +45,7 @@ def drop(scope: Scope, handle: Handle) -> None:
 
 
 def hold(scope: Scope, handle: Handle) -> None:
-    """The gate of a paused process: its callbacks wait, in order, until it goes on."""
+    """The gate of a paused process: its callbacks wait, in order, until it continues."""
     scope.backlog.append(handle)
 
 

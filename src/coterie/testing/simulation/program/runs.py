@@ -30,10 +30,10 @@ _MOST = 10_000
 
 
 async def settle_runs(app: App, found: Counter[str]) -> Failed | None:
-    """Let all runs go on, count in `found` what became of them, and return why one is stuck, if one is.
+    """Let all runs continue, count in `found` what became of them, and return why one is stuck, if one is.
 
     Faults may have parked some: those are resumed once, as a person would do. To see whether a run that still
-    sleeps or waits could go on later, its body is played from its records.
+    sleeps or waits could continue later, its body is played from its records.
     """
     runs: Runs = current().bindings[Runs]
     loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ __all__ = ["APPEND"]
 _LEVELS = ("strict serializable", "serializable", "snapshot isolation", "read committed")
 """The isolation levels, the strongest first."""
 _ACTIONS_A_LIST = 25
-"""After so many transactions a client goes on to new lists, since each read returns a whole one."""
+"""After this many transactions a client goes on to new lists, since each read returns a whole one."""
 _LISTS = 3
 _READS_AT_ONCE = 64
 

@@ -11,7 +11,7 @@ from ..workload import Action, Client, Promise, Workload, distinct
 __all__ = ["SET"]
 
 _ACTIONS_A_SET = 50
-"""After so many actions a client goes on to the next set, since each read returns a whole one."""
+"""After this many actions a client goes on to the next set, since each read returns a whole one."""
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
