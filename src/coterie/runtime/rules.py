@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 
-from ..context import Metadata, Principal, current, enter, leave
+from ..context import Call, Metadata, Principal, current, enter, leave
 from ..errors import InvalidConfiguration
 
 __all__ = [
@@ -147,9 +147,16 @@ def _caller() -> str:
     return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
+def _call() -> Call:
+    """Return the running call. Like any handle, this raises in the body of a workflow, which has none."""
+    call = current()
+    call.bindings.get(Principal)
+    return call
+
+
 def principal() -> Principal:
     """Return who the running code acts for. Its kind is `node` if that is the app itself."""
-    call = current()
+    call = _call()
     return call.principal or Principal("node", call.node)
 
 
@@ -159,6 +166,7 @@ def acting_as(who: Principal | None) -> Iterator[None]:
 
     Use it in tests, and in endpoints of your own web framework after they have authenticated a user.
     """
+    _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
     inner, token = enter()
     who = None if who is None or who.kind == "node" else who
     inner.metadata = msgspec.structs.replace(inner.metadata or Metadata(), principal=who)

@@ -225,7 +225,7 @@ class Runs:
         if _same(head.principal, who):
             return
         tenant = "" if head.principal is None else head.principal.tenant
-        if ("manage", workflow) in self._runtime.app.rules and tenant in {"", who.tenant}:
+        if ("manage", workflow) in self._runtime.app.rules and tenant == who.tenant:
             with suppress(PermissionDenied):
                 self.operations.authorize("manage", workflow, head.id)
                 return

@@ -30,7 +30,7 @@ from coterie import (
     step,
 )
 from coterie.cli.main import main
-from coterie.errors import InvalidConfiguration
+from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 from coterie.node import connect
 from coterie.security.permissions import Permissions
 from coterie.services import binding, ledger
@@ -85,6 +85,11 @@ async def ask() -> str:
 @allow(CLERK)
 async def report() -> str:
     return await step(ask)
+
+
+@app.workflow
+async def misplaced() -> str:
+    return principal().kind
 
 
 @app.transactional
@@ -183,6 +188,14 @@ async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
         assert await handle.result() == ADA.name
 
 
+async def test_nobody_is_taken_for_the_app_by_mistake() -> None:
+    with pytest.raises(NotRunning), acting_as(EVE):
+        pass
+    async with Cluster(app, nodes=1, lease_s=30):
+        with acting_as(EVE), pytest.raises(CoterieError, match="step"):
+            await misplaced()
+
+
 async def test_strangers_are_denied_by_default(cluster: Cluster) -> None:
     permissions = cluster.nodes[0].runtime.bindings[Permissions]
     permissions.check(CHIEF, "call", "Bank.close")
@@ -242,7 +255,7 @@ TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
         (EVERY, Topic._authorized, "self._ruled_as", "self.name"),
         (TRAVELS, binding._outgoing, "metadata.principal", "None"),
         (TRAVELS, ledger._scope, "call.principal.identity", "0"),
-        (RUNS, Runs.check_access, 'tenant in {"", who.tenant}', "True"),
+        (RUNS, Runs.check_access, "tenant == who.tenant", "True"),
         (RUNS, Runs._is_there, "who is not None", "False"),
         (RUNS, Run._attempt, "principal=self.head.principal", ""),
         (test_conditions_and_overridden_methods, Permissions._meets, "return False", "return True"),
