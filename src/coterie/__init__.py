@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from .coordination import JobPolicy, Lease, Tick
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
     from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
+    from .runtime.secrets import Secret
+    from .runtime.tenancy import Quota, as_tenant
     from .services import Replicated, idempotent, limit, policy, priority, quorum
     from .state import Database, Item, MapChange, StrongMap, Transaction
     from .topics import Event, Sliding, Topic, Tumbling
@@ -65,6 +67,8 @@ else:
     from importlib import import_module
 
     _BLOCKS = {
+        "Secret": "runtime.secrets",
+        **dict.fromkeys(("Quota", "as_tenant"), "runtime.tenancy"),
         **dict.fromkeys(("ANYONE", "MEMBERS", "Question", "Role"), "runtime.rules"),
         **dict.fromkeys(("acting_as", "allow", "principal"), "runtime.rules"),
         **dict.fromkeys(("JobPolicy", "Lease", "Tick"), "coordination"),
@@ -115,11 +119,13 @@ __all__ = [
     "Principal",
     "Query",
     "Question",
+    "Quota",
     "RateLimited",
     "RemoteError",
     "Replicated",
     "Retry",
     "Role",
+    "Secret",
     "Signal",
     "Sliding",
     "SqlConnection",
@@ -132,6 +138,7 @@ __all__ = [
     "Workflow",
     "acting_as",
     "allow",
+    "as_tenant",
     "deadline",
     "gather",
     "idempotency_key",

@@ -12,6 +12,7 @@ from msgspec import inspect
 
 from ..codec import codec_for, fields_of, parts, type_name
 from ..services import MethodSpec, ParameterSpec
+from ..services.contracts import Export
 from ..topics import Topic
 from ..workflows import Query, Queue, Workflow
 from .app import App
@@ -43,6 +44,7 @@ def compare(old: App, new: App) -> list[Change]:
     parts = (
         _names,
         _services,
+        _exports,
         _maps,
         _configs,
         _functions,
@@ -75,6 +77,14 @@ def _services(old: App, new: App) -> Iterator[Change]:
         yield Change(Verdict.COMPATIBLE, name, "it is new: calls go to the nodes that have it")
     for name in before.keys() & after.keys():
         yield from _method(before[name], after[name])
+
+
+def _exports(old: App, new: App) -> Iterator[Change]:
+    for name, export in old.declared(Export).items():
+        for version in export.versions:
+            if not new.declared(Export).get(name, Export(name, ())).satisfies(version):
+                reason = "other apps may still ask for it: export it until all of them have moved on"
+                yield Change(Verdict.TWO_STEPS, f"the export {name} {version}", reason)
 
 
 def _methods(app: App) -> dict[str, MethodSpec]:
@@ -117,6 +127,21 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     before, after = ({name: each.codec.info for name, each in app.maps.items()} for app in (old, new))
     put = "; an old node removes new fields only if it puts an entry that it has not read"
     yield from _stored("map", before, after, put)
+    for name in before.keys() & after.keys():
+        yield from _protection(f"the map {name!r}", old.maps[name], new.maps[name])
+
+
+def _protection(what: str, old: Any, new: Any) -> Iterator[Change]:
+    """Compare the encryption and the tenancy of a map, a topic or a workflow."""
+    first = "first release a version with EncryptionKeys(..., decrypt_only=True)"
+    if old.encrypt is None and new.encrypt is not None and not new.encrypt.decrypt_only:
+        yield Change(Verdict.TWO_STEPS, what, f"old nodes cannot read what is encrypted: {first}")
+    elif new.encrypt is None and old.encrypt is not None and not old.encrypt.decrypt_only:
+        yield Change(Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie rekey`")
+    if getattr(old, "per_tenant", False) != getattr(new, "per_tenant", False):
+        yield Change(
+            Verdict.BREAKS, what, "per_tenant has changed, which would mix up owners: use a new name"
+        )
 
 
 def _configs(old: App, new: App) -> Iterator[Change]:
@@ -181,16 +206,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
     elif _outline(old.arguments.info) != _outline(new.arguments.info) or set(new.patches) - set(old.patches):
         reason = "its parameters or patches have changed: old nodes leave runs of the new version to new ones"
         yield Change(Verdict.COMPATIBLE, what, reason)
-    if old.encrypt is not None and new.encrypt is None:
-        reason = (
-            "the new version has no keys for the runs of the old one: keep them until the last one is gone"
-        )
-        yield Change(Verdict.TWO_STEPS, what, reason)
-    elif old.encrypt is None and new.encrypt is not None:
-        reason = (
-            "old nodes cannot read what is encrypted: give the new workflow another name, and use it later"
-        )
-        yield Change(Verdict.TWO_STEPS, what, reason)
+    yield from _protection(what, old, new)
     yield from _type(f"the result of {what}", old.result.info, new.result.info)
 
 
@@ -234,6 +250,7 @@ def _topics(old: App, new: App) -> Iterator[Change]:
 
 def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Change]:
     yield from _type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
+    yield from _protection(what, old, new)
     before, after = urlsplit(old.at), urlsplit(new.at)
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"

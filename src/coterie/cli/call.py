@@ -23,6 +23,7 @@ from .options import (
     read_json,
     run_async,
     target,
+    tenant,
 )
 from .output import declared, echo, print_json, print_line, print_table
 
@@ -50,6 +51,7 @@ __all__ = ["command"]
     metavar="SECONDS",
     help="How long to wait at most.  [default: 5 for a result, no end for a stream]",
 )
+@tenant
 @engine_options
 @as_json
 def command(

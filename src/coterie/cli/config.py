@@ -10,7 +10,8 @@ import click
 from ..app import App
 from ..errors import most_similar
 from ..ports import mask_url
-from ..runtime.config import CONFIG_FILE, OPTIONS, Option
+from ..runtime.config import CONFIG_FILE, OPTIONS, SOURCES, Option
+from ..runtime.secrets import Secret
 from .options import SOURCE_VARIABLE, Command, as_json, epilog, load, node_options, target
 from .output import echo, print_json, print_table
 
@@ -58,6 +59,10 @@ def _strangers(app: App) -> list[tuple[str, str]]:
     """Return the environment variables that look like settings and are none, each with advice."""
     known = [SOURCE_VARIABLE, *(option.environment for option in OPTIONS.values())]
     known += [database.variable for database in app.databases.values()]
+    known += [f"COTERIE_{name.upper()}" for name in SOURCES]
+    known += [
+        each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
+    ]
     found = []
     for name in sorted(os.environ):
         if name.startswith("COTERIE_") and name not in known:

@@ -35,6 +35,7 @@ _COMMANDS = {
     "status": ("status", "Show which nodes run, and how they are."),
     "map": ("maps", "Read and write strong maps."),
     "data": ("data", "Move the data of an app to another engine, or keep it in a file."),
+    "rekey": ("rekey", "Re-encrypt stored values after a key rotation."),
     "locks": ("locks", "Show who holds and waits for locks, and who waits for whom."),
     "jobs": ("jobs", "Show what is scheduled: when it is due, who runs it, and what became of it."),
     "workflows": ("workflows", "Show the runs of workflows, and cancel them or let them go on."),

@@ -23,6 +23,7 @@ from .options import (
     read_json,
     run_async,
     target,
+    tenant,
 )
 from .output import print_json, print_table
 
@@ -80,6 +81,7 @@ def _plain(found: StrongMap[Any], value: Any) -> Any:
 @target
 @click.argument("name")
 @click.argument("key")
+@tenant
 @engine_options
 @as_json
 def get(target: str, name: str, key: str, json_: bool, **options: Any) -> None:
@@ -112,6 +114,7 @@ def get(target: str, name: str, key: str, json_: bool, **options: Any) -> None:
 @click.option(
     "--expect", type=click.IntRange(0), help="Write only if the entry is at this version; 0: absent."
 )
+@tenant
 @engine_options
 @as_json
 def put(
@@ -139,6 +142,7 @@ def put(
 @click.argument("name")
 @click.argument("key")
 @click.option("--expect", type=click.IntRange(1), help="Delete only if the entry is at this version.")
+@tenant
 @engine_options
 @as_json
 def delete(target: str, name: str, key: str, expect: int | None, json_: bool, **options: Any) -> None:
@@ -165,6 +169,7 @@ def delete(target: str, name: str, key: str, expect: int | None, json_: bool, **
 @click.argument("name")
 @click.option("--prefix", default="", help="Only keys that start with this.")
 @click.option("--limit", type=click.IntRange(1), help="At most so many entries.")
+@tenant
 @engine_options
 @as_json
 def scan(target: str, name: str, prefix: str, limit: int | None, json_: bool, **options: Any) -> None:

@@ -21,6 +21,7 @@ from ..node import Connection, NodeConfig, connect
 from ..ports import Store, mask_url
 from ..runtime import Runtime
 from ..runtime.config import Setting, resolve
+from ..runtime.tenancy import as_tenant
 from .output import echo
 from .program import program_error
 
@@ -37,12 +38,14 @@ __all__ = [
     "load",
     "no_node",
     "node_options",
+    "note_exposed",
     "note_if_empty",
     "place_of",
     "read_json",
     "run_async",
     "seconds",
     "target",
+    "tenant",
     "with_coordination",
     "with_runtime",
 ]
@@ -74,6 +77,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 target: Callable[[F], F] = click.argument("target")
 as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="Print JSON, for machines.")
+tenant: Callable[[F], F] = click.option("--tenant", metavar="NAME", help="Act on the data of this tenant.")
+"""`connected` applies it."""
 
 _ENGINE = (
     click.option("--engine", metavar="URL", help="The engine; by default sqlite:///.coterie/<app>.db."),
@@ -185,6 +190,15 @@ def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Se
         raise told from error
 
 
+def note_exposed(settings: list[Setting]) -> None:
+    """Warn about credentials on the command line of a node: it stays in the process list."""
+    for setting in settings:
+        option, text = setting.option, str(setting.value)
+        if setting.source.startswith("command line") and (option.secret or mask_url(text) != text):
+            note = f"other users of this machine can read {option.flag}; prefer {option.environment}_FILE"
+            echo(click.style("note:  ", fg="yellow") + note, err=True)
+
+
 def place_of(app: App, config: NodeConfig) -> str:
     """Return the URL of the engine that keeps the app's state, without its secrets."""
     return mask_url(config.store or config.engine_url(app.name))
@@ -254,6 +268,9 @@ async def connected(
                 hint="is it stopped, or the process that writes it?",
                 outcome=Outcome.NOT_APPLIED,
             ) from None
+        context = click.get_current_context(silent=True)
+        if context is not None and (name := context.params.get("tenant")) is not None:
+            stack.enter_context(as_tenant(name))
         yield connection
 
 

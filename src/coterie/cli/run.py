@@ -16,7 +16,7 @@ import click
 from ..app import App
 from ..errors import InvalidConfiguration
 from ..node import Node, NodeConfig
-from .options import Command, as_json, epilog, load, node_options, place_of, run_async, target
+from .options import Command, as_json, epilog, load, node_options, note_exposed, place_of, run_async, target
 from .output import echo, forget_reader, json_line
 
 __all__ = ["command"]
@@ -41,7 +41,8 @@ def command(target: str, until_eof: bool, json_: bool, **options: Any) -> None:
 
     SIGTERM or Ctrl-C drains it: it finishes what it accepted, then leaves. A second one hurries.
     """
-    app, config, _ = load(target, options)
+    app, config, settings = load(target, options)
+    note_exposed(settings)
     # Has no effect if the program has set up logging itself.
     logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(name)s: %(message)s")
     logging.getLogger("coterie.audit").setLevel(logging.INFO)  # The copy of the audit log outside the engine.

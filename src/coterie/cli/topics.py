@@ -29,6 +29,7 @@ from .options import (
     note_if_empty,
     read_json,
     target,
+    tenant,
 )
 from .output import echo, json_line, moment, print_json, print_table, span, visible
 from .topic_options import confirm, counted, find, plain_value, topic_name, with_runtime
@@ -152,6 +153,7 @@ def _rate(per_s: float | None) -> str:
 @click.option("--id", "id_", default="", help="Do nothing if an event had this id within the last day.")
 @click.option("--key", help="Use this key instead of the one that the topic computes.")
 @click.option("--after-s", type=float, default=0.0, help="Deliver the event this many seconds later.")
+@tenant
 @engine_options
 @as_json
 def publish(
@@ -180,6 +182,7 @@ def publish(
 @click.option("--key", help="Only the events with this key.")
 @click.option("--limit", type=click.IntRange(1), help="Stop after this many events.")
 @click.option("--no-follow", is_flag=True, help="Stop at the end of the topic.")
+@tenant
 @engine_options
 @as_json
 def tail(

@@ -18,7 +18,7 @@ from ..node import NodeConfig, check_guarantees, open_engine
 from ..ports import Scope, mask_url
 from ..runtime.config import OPTIONS
 from .board import Board
-from .options import Command, as_json, epilog, load, node_options, run_async, target
+from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
 from .supervisor import Child, Supervisor, node_arguments
 
 if TYPE_CHECKING:
@@ -66,7 +66,8 @@ def command(target: str, nodes: int, restart: bool, members: str | None, json_: 
     --wire nats lets the same servers carry the calls between nodes, or starts some for that alone.
     """
     clusters = _clusters(options, members)
-    app, config, _ = load(target, {**options, **dict.fromkeys(clusters)})
+    app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
+    note_exposed(settings)
     configs = [node_config(app.name, config, index) for index in range(nodes)]
 
     def children(urls: Urls) -> list[Child]:

@@ -13,6 +13,7 @@ from .problems import HttpError
 from .request import Headers
 
 if TYPE_CHECKING:
+    from ..runtime import Runtime
     from ..runtime.rules import Action
 
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
@@ -37,12 +38,13 @@ class Access:
     its Host is not a name of this machine (DNS rebinding).
     """
 
-    def __init__(self, config: GatewayConfig) -> None:
-        self._authorization = f"Bearer {config.token}".encode() if config.token else b""
+    def __init__(self, config: GatewayConfig, runtime: Runtime | None = None) -> None:
+        rotating = None if runtime is None else runtime.config.secrets.get("http_token")
+        self._tokens = (lambda: (config.token,)) if rotating is None else rotating.versions
         hosts = config.trusted_hosts
         self._hosts = None if hosts is None else frozenset(host.lower() for host in hosts)
         self._same_site_only = not config.token and not config.allow_cross_site
-        self._token = config.token
+        self._needs_token = bool(config.token)
         self._origins = frozenset(origin.encode() for origin in config.origins)
         self._topic_origins = self._origins | {origin.encode() for origin in config.topic_origins}
 
@@ -58,7 +60,7 @@ class Access:
         from_page = b"origin" in headers or b"sec-fetch-site" in headers
         if self._same_site_only and from_page and not self._is_allowed_origin(exchange):
             check_same_site(exchange.method, headers, "set a token, or add its origin to [gateway] origins")
-        if self._token and exchange.path not in OPEN_PATHS:
+        if self._needs_token and exchange.path not in OPEN_PATHS:
             await self.authenticate(exchange)
         return True
 
@@ -68,9 +70,12 @@ class Access:
         Without principals, whoever is let in may do everything.
         """
 
-    async def ticket_key(self) -> str:
-        """Return the key that signs tickets."""
-        return self._token
+    async def ticket_keys(self) -> tuple[str, ...]:
+        """Return the keys that tickets may be signed with. The first signs new ones."""
+        return self._tokens()
+
+    def _is_token(self, given: bytes) -> bool:
+        return any(hmac.compare_digest(given, each.encode()) for each in self._tokens())
 
     def _is_allowed_origin(self, exchange: Exchange) -> bool:
         return exchange.headers.get(b"origin") in self._origins
@@ -112,15 +117,13 @@ class Access:
 
     async def authenticate(self, exchange: Exchange) -> None:
         """Raise a 401 if the node has a token and the request does not have it."""
-        if not self._authorization:
+        if not self._needs_token:
             return
         given = exchange.headers.get(b"authorization")
         if given is None:
             raise unauthorized("this needs a token", b"Bearer")
         scheme, _, rest = given.partition(b" ")
-        # The scheme may be in upper or lower case. The comparison takes constant time.
-        canonical = b"Bearer " + rest.strip() if scheme.lower() == b"bearer" else given
-        if not hmac.compare_digest(canonical, self._authorization):
+        if scheme.lower() != b"bearer" or not self._is_token(rest.strip()):
             raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
 
 

@@ -242,7 +242,7 @@ class Gateway:
 
 def _access(config: GatewayConfig, runtime: Runtime | None) -> Access:
     if not config.has_principals:
-        return Access(config)
+        return Access(config, runtime)
     if runtime is None:
         raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")
     from .authentication import AuthenticatingAccess

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -32,7 +31,7 @@ class AuthenticatingAccess(Access):
     """Access by the app's rules. Only the node's own token stands for the app, which may do everything."""
 
     def __init__(self, config: GatewayConfig, runtime: Runtime) -> None:
-        super().__init__(config)
+        super().__init__(config, runtime)
         self._runtime = runtime
         self._block = runtime.block(PermissionBlock)
         self._keys = ApiKeys(runtime) if config.api_keys else None
@@ -79,7 +78,7 @@ class AuthenticatingAccess(Access):
         scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
         if scheme.lower() != "bearer" or not (token := token.strip()):
             raise PermissionDenied("the Authorization header holds no bearer token")
-        if hmac.compare_digest(token.encode(), self._token.encode()):
+        if self._is_token(token.encode()):
             exchange.principal = None
         elif token.startswith("ck_") and self._keys is not None:
             key = await self._keys.verify(token)
@@ -116,8 +115,8 @@ class AuthenticatingAccess(Access):
                 raise HttpError(303, "this needs a login", headers=[login]) from None
             raise unauthorized("this needs a token", b"Bearer") from None
 
-    async def ticket_key(self) -> str:
-        """Return a random key that the nodes share through the Store, since they may have no token."""
+    async def ticket_keys(self) -> tuple[str, ...]:
+        """Combine each token with a random key from the Store, since the nodes may have no token."""
         ports, name = self._runtime.ports, f"{self._runtime.app.name}/credential/tickets"
         while not self._ticket_key:
             if (entry := await ports.store.get(name)) is not None:
@@ -126,7 +125,7 @@ class AuthenticatingAccess(Access):
                 put = Put(name, ports.entropy.secret(32))
                 with suppress(Conflict):
                     await ports.store.commit(Commit((put,), (), (Check(name, ABSENT),)))
-        return self._ticket_key + self._token
+        return tuple(self._ticket_key + each for each in self._tokens())
 
 
 def _is_same_site(exchange: Exchange) -> bool:

@@ -22,6 +22,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     topic: str
     key: str | None
     expires: float
+    tenant: str = ""
 
     def signed(self, token: str) -> str:
         """Return the ticket as text that is safe in a URL."""
@@ -29,10 +30,10 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
         return f"{claims}.{_signature(claims, token)}"
 
     @classmethod
-    def verified(cls, text: str, token: str, topic: str, now: float) -> Ticket:
+    def verified(cls, text: str, keys: tuple[str, ...], topic: str, now: float) -> Ticket:
         """Return the ticket in `text`; raise a 401 unless it is genuine, for `topic`, and valid `now`."""
         claims, _, signature = text.partition(".")
-        if not hmac.compare_digest(signature.encode(), _signature(claims, token).encode()):
+        if not any(hmac.compare_digest(signature.encode(), _signature(claims, key).encode()) for key in keys):
             raise _refused("the ticket was not signed with the token of this node")
         try:
             ticket = msgspec.msgpack.decode(urlsafe_b64decode(claims + "=="), type=cls)

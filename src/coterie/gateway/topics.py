@@ -61,6 +61,7 @@ class _Wanted(NamedTuple):
     start: Start | list[Position]
     key: str | None
     seconds: float
+    tenant: str
 
 
 class TopicStreams:
@@ -106,7 +107,8 @@ class TopicStreams:
         query = _query(exchange)
         key, seconds = query.get("key"), self._config.stream_timeout_s
         if "ticket" in query:
-            ticket = Ticket.verified(query["ticket"], await self._access.ticket_key(), name, self._time())
+            ticket = Ticket.verified(query["ticket"], await self._access.ticket_keys(), name, self._time())
+            tenant = ticket.tenant
             seconds = min(seconds, ticket.expires - self._time())
             if ticket.key is not None:
                 if key not in {None, ticket.key}:
@@ -115,6 +117,7 @@ class TopicStreams:
         else:
             await self._access.authenticate(exchange)
             self._access.authorize(exchange, "subscribe", self._topic(name).name, key or "")
+            tenant = _tenant(exchange, self._topic(name))
             seconds = min(seconds, exchange.expires - self._time())
         if not exchange.websocket and DRAINS not in exchange.scope.get("extensions", ()):
             # Other servers wait for all responses to end before they announce their shutdown.
@@ -122,7 +125,7 @@ class TopicStreams:
         topic = self._topic(name)
         last = exchange.headers.get(b"last-event-id", b"").decode("latin-1") or query.get("last_event_id")
         start = _positions(last, topic) if last else parse_start(query.get("start", "latest"), self._time())
-        return _Wanted(topic, start, key, seconds)
+        return _Wanted(topic, start, key, seconds, tenant)
 
     def _time(self) -> float:
         return self._backend.clock.time()
@@ -145,7 +148,8 @@ class TopicStreams:
         key = None if asked.key is msgspec.UNSET else asked.key
         self._access.authorize(exchange, "subscribe", topic.name, key or "")
         ttl_s = min(asked.ttl_s, exchange.expires - self._time())
-        ticket = Ticket(topic.name, key, self._time() + ttl_s).signed(await self._access.ticket_key())
+        claims = Ticket(topic.name, key, self._time() + ttl_s, _tenant(exchange, topic))
+        ticket = claims.signed((await self._access.ticket_keys())[0])
         answer = msgspec.json.encode({"ticket": ticket, "ttl_s": ttl_s})
         await exchange.respond(200, [*JSON, (b"cache-control", b"no-store")], answer)
 
@@ -174,7 +178,8 @@ class TopicStreams:
         await self._unless_stalled(exchange.end_stream())
 
     async def _follow(self, wanted: _Wanted, exchange: Exchange) -> None:
-        async with self._backend.tail(wanted.topic).reader(wanted.start, wanted.key) as reader:
+        tail = self._backend.tail(wanted.topic)
+        async with tail.reader(wanted.start, wanted.key, wanted.tenant) as reader:
             found: Event[Any] | Gap | None = None  # The first message gives the client an id to resume at.
             while True:
                 await self._send(exchange, _message(wanted.topic, found), _id(reader.positions))
@@ -209,6 +214,13 @@ def _message(topic: Topic[Any], found: Event[Any] | Gap | None) -> dict[str, Any
     except UNENCODABLE as error:
         return _message(topic, Gap(found.partition, f"JSON cannot express offset {found.offset}: {error}"))
     return {"type": "message", "key": found.key, "time": found.time, "value": value}
+
+
+def _tenant(exchange: Exchange, topic: Topic[Any]) -> str:
+    tenant = "" if exchange.principal is None else exchange.principal.tenant
+    if topic.per_tenant and not tenant:
+        raise PermissionDenied(f"{topic!r} is kept per tenant, and these credentials name none")
+    return tenant
 
 
 def _query(exchange: Exchange) -> dict[str, str]:

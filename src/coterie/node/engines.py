@@ -9,6 +9,7 @@ import os
 import socket
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..engines import engines_that_outlive, find_engine, load
@@ -86,9 +87,9 @@ async def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Creden
 
         only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
         key, mesh = "" if only_tls else config.cluster_key, config.tls == "mesh"
-        return TcpWire(
-            entropy=entropy, config=WireConfig(cluster_key=key, credentials=credentials, mesh=mesh)
-        )
+        rotated = partial(config.versions, "cluster_key")
+        limits = WireConfig(cluster_key=key, rotated_keys=rotated, credentials=credentials, mesh=mesh)
+        return TcpWire(entropy=entropy, config=limits)
     engine = find_engine(config.wire)
     opener: OpenWire = load(engine, engine.open_wire)
     return await opener(config.wire, entropy=entropy)

@@ -47,6 +47,18 @@ async def open_runtime(
             from ..security.permission_block import PermissionBlock
 
             blocks += (PermissionBlock,)
+        if "secrets" in app.features or config.secrets:
+            from ..security.secret_block import SecretBlock
+
+            blocks = (SecretBlock, *blocks)
+        if "exports" in app.features or config.tls_peers:
+            from ..security.exports import ExportBlock
+
+            blocks += (ExportBlock,)
+        if "tenants" in app.features:
+            from ..security.tenant_block import TenantBlock
+
+            blocks += (TenantBlock,)
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(
             app, config, ports, blocks, name=name, node=node, observers=observers, timeout_s=timeout_s

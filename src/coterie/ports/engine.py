@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol, Self
 
 import msgspec
 
@@ -16,7 +16,16 @@ from .queue import Queue
 from .store import Store, StoreGuarantees
 from .wire import Wire, WireGuarantees
 
-__all__ = ["Engine", "EngineDescriptor", "Guarantees", "OpenEngine", "OpenTopic", "OpenWire", "mask_url"]
+__all__ = [
+    "Engine",
+    "EngineDescriptor",
+    "Guarantees",
+    "OpenEngine",
+    "OpenTopic",
+    "OpenWire",
+    "RotatingUrl",
+    "mask_url",
+]
 
 _LOGIN = re.compile(
     r"(://|^\w+:|\w(?::/+|//)(?=[^/?#@:,\s]*:[^/\s]*@))(?!/)([^/?#@:,]*)(:?)(?:(?!,\w+://|[?&][\w.]+=).)*@"
@@ -28,6 +37,18 @@ The third alternative finds a login after a mistyped `://`, such as `postgresql:
 _SECRET_OPTION = re.compile(
     r"([?&;][^=&;]*(?:pass|pwd|secret|token|key|cred)[^=&;]*=)[^&;#\s]+", re.IGNORECASE
 )
+
+
+class RotatingUrl(str):
+    """An engine's URL from a file or a command. `versions()[0]` is the same URL with the latest login."""
+
+    __slots__ = ("versions",)
+    versions: Callable[[], Sequence[str]]
+
+    def __new__(cls, versions: Callable[[], Sequence[str]]) -> Self:
+        url = super().__new__(cls, versions()[0])
+        url.versions = versions
+        return url
 
 
 def mask_url(text: str) -> str:
@@ -117,6 +138,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     commits together with it: an `OpenParticipant`. Empty if there is none."""
     open_topic: str = ""
     """Reference to the function that opens topics of other programs: an `OpenTopic`. Empty if it has none."""
+    rotates_login: bool = False
+    """Whether it takes the latest user and password of a `RotatingUrl` each time it logs in."""
     cloudevents_prefix: str = "ce-"
     """What the headers with the attributes of a CloudEvent begin with in those topics."""
     guarantees: str

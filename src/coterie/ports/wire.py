@@ -101,6 +101,8 @@ class Handlers(msgspec.Struct, frozen=True, kw_only=True):
     """Answers a request for a stream. The wire closes it when the caller leaves."""
     datagram: Callable[[bytes, str], None] | None = None
     """Handles a datagram, given the address of its sender. Must not raise or wait."""
+    takes_datagrams_of: Callable[[str], bool] = lambda _identity: True
+    """Given the `identity` of a peer, returns whether its datagrams are handled."""
     failure: Callable[[BaseException], Failure] = to_failure
     """Returns what the caller gets to see of an error that a handler has raised."""
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import codecs
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import msgspec
@@ -18,8 +19,12 @@ import msgspec
 from ..engines import DEFAULT_URL, all_engines, find_engine
 from ..errors import InvalidConfiguration, most_similar
 from ..ports import mask_url
+from ..ports.engine import RotatingUrl
 
-__all__ = ["CONFIG_FILE", "OPTIONS", "NodeConfig", "Option", "Setting", "resolve"]
+if TYPE_CHECKING:
+    from .secrets import Secret
+
+__all__ = ["CONFIG_FILE", "OPTIONS", "SOURCES", "NodeConfig", "Option", "Setting", "resolve"]
 
 CONFIG_FILE = "coterie.toml"
 
@@ -76,6 +81,8 @@ class NodeConfig:
     """The table `[admission]` of the file: what replaces the limits of services and methods at a node."""
     gateway: Mapping[str, Any] = field(default_factory=dict)
     """The table `[gateway]` of the file: limits, timeouts and trusted hosts of the HTTP gateway."""
+    secrets: Mapping[str, Secret] = field(default_factory=dict)
+    """The settings that come from a file or a command, and so may change while the node runs."""
 
     def __post_init__(self) -> None:
         for name in ("listen", "http"):
@@ -136,6 +143,10 @@ class NodeConfig:
                 hint=f"{carriers} can carry calls; or leave it empty: nodes then call each other directly",
             )
 
+    def versions(self, name: str) -> tuple[str, ...]:
+        """Return the values of `cluster_key` or `http_token` that are valid now. The node uses the first."""
+        return self.secrets[name].versions() if name in self.secrets else (getattr(self, name),)
+
     def engine_url(self, app: str) -> str:
         """Return the URL of the engine, with the default filled in for the app of that name."""
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
@@ -193,11 +204,14 @@ _TABLES = ("policy", "admission", "gateway")
 """Of the file only; what stands in them is checked when a node starts."""
 
 _SECRETS = frozenset({"cluster_key", "http_token"})
+_URLS = ("engine", "store", "log", "wire")
+SOURCES = tuple(f"{name}_{kind}" for name in (*_URLS, *sorted(_SECRETS)) for kind in ("file", "command"))
+"""Further keys of the file, and variables, that say where to get a setting that may hold a secret."""
 
 OPTIONS: Mapping[str, Option] = {
     each.name: Option(each.name, float if each.type == "float" else str, each.name in _SECRETS)
     for each in fields(NodeConfig)
-    if each.name not in _TABLES
+    if each.name not in {*_TABLES, "secrets"}
 }
 
 
@@ -212,10 +226,13 @@ def resolve(
     path = (directory or Path()) / CONFIG_FILE
     file = _read_file(path)
     defaults = NodeConfig()
-    settings = []
+    settings, secrets = [], {}
     for name, option in OPTIONS.items():
         if command_line.get(name) is not None:
             setting = Setting(option, command_line[name], f"command line ({option.flag})")
+        elif secret := _secret(option, environ, file, path):
+            secrets[name] = secret
+            setting = Setting(option, secret.versions()[0], secret.source)
         elif option.environment in environ:
             setting = Setting(option, environ[option.environment], f"environment ({option.environment})")
         elif name in file:
@@ -224,15 +241,54 @@ def resolve(
             setting = Setting(option, getattr(defaults, name), "default")
         settings.append(_parsed(setting))
     values = {setting.option.name: setting.value for setting in settings}
+    values |= {name: RotatingUrl(secrets[name].versions) for name in _URLS if name in secrets}
     try:
         tables: Any = {name: _table(file, name, path) for name in _TABLES}
-        return NodeConfig(**values, **tables), settings
+        return NodeConfig(**values, **tables, secrets=secrets), settings
     except InvalidConfiguration as error:
         given = [f"{s.option.name} from {s.source}" for s in settings if s.source != "default"]
         about = [text for text in given if text.split(" ", 1)[0] in error.message]
         raise InvalidConfiguration(
             f"{error.message} [{'; '.join(about)}]" if about else error.message, hint=error.hint
         ) from error
+
+
+def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path) -> Secret | None:
+    """Return where a setting comes from, if that is a file or a command."""
+    name = option.name
+    keys = (name, f"{name}_file", f"{name}_command")
+    if keys[1] not in SOURCES:
+        return None
+    given = {key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ}
+    given = given or {key: file[key] for key in keys if key in file}
+    if len(given) > 1:
+        raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
+    if not given or name in given:
+        return None
+    ((key, source),) = given.items()
+    if type(source) is not str or not source:
+        raise InvalidConfiguration(f"{key} must be text, and not empty")
+    from .secrets import Secret
+
+    if key == keys[1]:
+        secret = Secret(name, env=option.environment, file=(path.parent / source).absolute())
+    else:
+        secret = Secret(name, env=option.environment, command=source)
+    secret.require(_check_lines if option.secret else partial(_check_new_url, secret.versions()[0]))
+    return secret
+
+
+def _check_lines(versions: tuple[str, ...]) -> None:
+    if len(versions) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in versions):
+        raise InvalidConfiguration(
+            "it must have 1 to 4 lines of at least 16 characters, without spaces or comments"
+        )
+
+
+def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
+    places = {(url.partition(":")[0], url.partition("@")[2] or url) for url in (first, versions[0])}
+    if versions[0] != first and (len(places) > 1 or not find_engine(first).rotates_login):
+        raise InvalidConfiguration("this change of the URL needs a restart of the node")
 
 
 def _parsed(setting: Setting) -> Setting:
@@ -263,8 +319,8 @@ def _read_file(path: Path) -> Mapping[str, Any]:
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
     for key in content:
-        if key not in OPTIONS and key not in _TABLES:
-            near = most_similar(key, [*OPTIONS, *_TABLES])
+        if key not in {*OPTIONS, *_TABLES, *SOURCES}:
+            near = most_similar(key, [*OPTIONS, *_TABLES, *SOURCES])
             raise InvalidConfiguration(
                 f"{path} has an unknown key {key!r}",
                 hint=f"did you mean {near!r}?" if near else f"known keys: {', '.join(OPTIONS)}",

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from ..errors import InvalidConfiguration
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from .operations import Observer
     from .rules import Action, Grant, Role, Rule, Who
+    from .secrets import Secret
+    from .tenancy import Quota
 
 __all__ = ["Declarations", "Startable", "checked_function", "checked_name"]
 
@@ -57,6 +61,8 @@ class Declarations:
         self.rules: dict[tuple[Action, str], Rule] = {}
         """Who may do what, by action and target."""
         self.grants: list[Grant] = []
+        self.features: set[str] = set()
+        """Which optional blocks its nodes have to load: `secrets`, `tenants`, `exports`."""
         self._declared: dict[type, dict[str, Any]] = {}
 
     def __repr__(self) -> str:
@@ -90,6 +96,37 @@ class Declarations:
 
         self.grants.append(Grant(role, to))
         return role
+
+    def secret(
+        self,
+        name: str,
+        *,
+        env: str = "",
+        file: str | Path = "",
+        command: str | Sequence[str] = (),
+        refresh_s: float | None = None,
+    ) -> Secret:
+        """Declare a secret. A node does not start without it, and notices when it changes.
+
+        It comes from the variable `env`, by default `COTERIE_SECRET_<NAME>`, or from what that variable names
+        with `_FILE` or `_COMMAND` appended. Failing that, from `file` or the output of `command`. Failing
+        that, from the file `name` in `$CREDENTIALS_DIRECTORY` or `/run/secrets`. By default, a file is read
+        again every second, and a command runs every minute.
+        """
+        from .secrets import Secret
+
+        self.features.add("secrets")
+        checked_name("a secret", name)
+        return self.declare("secret", Secret(name, env=env, file=file, command=command, refresh_s=refresh_s))
+
+    def tenants(self, quota: Quota, /, **named: Quota) -> None:
+        """Give each tenant a `quota`. Those that are `named` get theirs instead."""
+        from .tenancy import Quota, Quotas
+
+        if any(type(each) is not Quota for each in (quota, *named.values())):
+            raise InvalidConfiguration("app.tenants takes quotas", hint="such as Quota(calls_per_s=100)")
+        self.features.add("tenants")
+        self.declare("quotas of", Quotas(quota, named))
 
     def restrict(self, action: Action, target: str, who: Who | None) -> None:
         """Add the rule of a declaration, if it has one. Blocks call this for `allow=`, `read=` and so on."""

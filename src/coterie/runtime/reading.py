@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from typing import NoReturn
 
 from ..errors import Outcome, Unavailable
 from ..ports.store import Batch, Entry, Store
 
-__all__ = ["follow", "read_all"]
+__all__ = ["follow", "pages", "read_all"]
 
 
 async def follow(store: Store, prefix: str, apply: Callable[[Batch], object]) -> NoReturn:
@@ -18,6 +18,15 @@ async def follow(store: Store, prefix: str, apply: Callable[[Batch], object]) ->
         async for batch in batches:
             apply(batch)
     raise Unavailable(f"the engine has ended the watch of {prefix!r}", outcome=Outcome.NOT_APPLIED)
+
+
+async def pages(store: Store, prefix: str) -> AsyncIterator[Sequence[Entry]]:
+    """Yield the entries under `prefix` a few at a time, for when they may not all fit in memory."""
+    page = await store.scan(prefix, limit=200)
+    yield page.entries
+    while page.more:
+        page = await store.scan(prefix, after=page.entries[-1].key, limit=200)
+        yield page.entries
 
 
 async def read_all(store: Store, prefix: str) -> list[Entry]:

@@ -168,7 +168,7 @@ def acting_as(who: Principal | None) -> Iterator[None]:
     """
     _call()  # Around `app.connect()` or in a workflow's body, it would silently have no effect.
     inner, token = enter()
-    who = None if who is None or who.kind == "node" else who
+    who = None if who is None or (who.kind == "node" and not who.tenant) else who
     inner.metadata = msgspec.structs.replace(inner.metadata or Metadata(), principal=who)
     try:
         yield

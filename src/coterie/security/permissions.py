@@ -99,7 +99,7 @@ class Permissions:
         rule = self._by_action[action].get(target)
         if rule is None:
             return
-        if who is not None:
+        if who is not None and who.kind != "node":
             cached, held = self._cache.get(who.name, _MISS)  # As `_held_by`, without the call.
             if (held if cached == who else self._held_by(who)).isdisjoint(
                 rule.who
@@ -109,6 +109,10 @@ class Permissions:
                 self._deny(who, action, target, "the condition of its rule is not met")
         if rule.audit and self._recorder is not None:
             self._recorder.used(who, action, target, key)
+
+    def holds(self, who: Principal, permission: str) -> bool:
+        """Return whether one of the roles of `who` holds a permission."""
+        return permission in self._held_by(who)
 
     def explain(self, who: Principal, action: Action, target: str) -> tuple[str, list[str]]:
         """Return whether `who` may do this (`yes`, `no` or `conditionally`), and the reasons."""

@@ -18,6 +18,7 @@ from ..telemetry import Counter, Family
 from .admission import Admissions
 from .binding import ServiceBinding
 from .client import ClientSpec
+from .contracts import Export, Provider
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher
 from .ledger import ReplyLedger, is_retained
@@ -107,17 +108,21 @@ class ServiceBlock(Block):
             "errors": self.app.errors,
             "entropy": runtime.ports.entropy,
         }
+        if client.provider is not None:
+            options["directory"] = options["channels"] = runtime.bindings[Provider, client]
         if operations.observed("call"):
             binding: ServiceBinding = ObservedBinding(spec, plans, operations=operations, **options)
         else:
             binding = ServiceBinding(spec, plans, **options)
-        self._bindings.append(binding)
+        if client.provider is None:  # Another app's service may have the name of one that is hosted here.
+            self._bindings.append(binding)
         return binding
 
     async def prepare(self) -> None:
         runtime, services = self.runtime, self.app.services
         instances = {name: await self._instance(spec) for name, spec in services.items()}
         observed = runtime.operations.observed("serve") or runtime.operations.authorizer is not None
+        observed = observed or "tenants" in self.app.features
         self.dispatcher = (ObservedDispatcher if observed else Dispatcher)(
             runtime.name,
             services,
@@ -134,6 +139,8 @@ class ServiceBlock(Block):
             if binding.spec.name in instances:
                 binding.host(self.dispatcher)
         handlers = msgspec.structs.replace(self.dispatcher.handlers(), datagram=runtime.datagram)
+        if (guard := runtime.bindings.get(Export)) is not None:
+            handlers = guard(handlers)
         self._listener = await runtime.ports.wire.listen(runtime.config.wire_address, handlers)
         runtime.address = self._listener.address
         runtime.services = tuple(sorted(services))

@@ -14,6 +14,7 @@ from ..context import CURRENT, Call, current
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning
 from ..resilience import Balancer, Policy
 from .binding import ServiceBinding
+from .contracts import Provider
 from .methods import method_of
 from .quorums import Quorum
 from .spec import MethodSpec, ServiceSpec
@@ -34,6 +35,8 @@ class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """Each node uses a copy of it."""
     key: str | None = None
     """The name of the parameter whose value is the key of a call, for the balancer."""
+    provider: Provider | None = None
+    """The other app that exports the service, if it is not this app's."""
 
     def __post_init__(self) -> None:
         methods = self.service.methods.values()

@@ -6,7 +6,7 @@ The rest of the block is loaded with the first service or client.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from .. import services
@@ -76,6 +76,7 @@ class ServiceDeclarations(Declarations):
         limit: int | AdaptiveLimitConfig | None = None,
         queue: QueueConfig | None = None,
         allow: Who | None = None,
+        export: str | Sequence[str] = (),
     ) -> Callable[[type[S]], type[S]]: ...
     def service(
         self,
@@ -86,6 +87,7 @@ class ServiceDeclarations(Declarations):
         limit: int | AdaptiveLimitConfig | None = None,
         queue: QueueConfig | None = None,
         allow: Who | None = None,
+        export: str | Sequence[str] = (),
     ) -> Any:
         """Declare a service: each public `async def` method of the class can be called from anywhere.
 
@@ -97,6 +99,7 @@ class ServiceDeclarations(Declarations):
         it has admitted already.
 
         `allow` says who may call the methods that have no `@allow`; by default, only the app itself.
+        With `export`, a version such as `"1.2"` or several, other apps may call it as its rules allow.
         """
 
         def declare(cls: type[S]) -> type[S]:
@@ -106,9 +109,22 @@ class ServiceDeclarations(Declarations):
             self.declare("service", spec)
             for method in spec.methods.values():
                 self.restrict("call", method.target, _rule_of(cls, method.name) or allow)
+            if export:
+                self._export(spec, _as_tuple(export))
             return cls
 
         return declare if cls is None else declare(cls)
+
+    def _export(self, spec: ServiceSpec, versions: Sequence[str]) -> None:
+        from .contracts import Export
+
+        if not any(("call", method.target) in self.rules for method in spec.methods.values()):
+            raise InvalidConfiguration(
+                f"{spec.name} is exported, but no rule lets another app call it",
+                hint='add allow=app.grant(Role("partner"), to=["app:NAME"])',
+            )
+        self.features.add("exports")
+        self.declare("export", Export(spec.name, versions))
 
     def client(
         self,
@@ -117,18 +133,33 @@ class ServiceDeclarations(Declarations):
         policy: Policy | None = None,
         balancer: Balancer | None = None,
         key: str | None = None,
+        app: str = "",
+        version: str = "",
+        at: str | Sequence[str] = (),
     ) -> S:
         """Return a client of a service, typed as the service. Its calls run on any node that has the service.
 
         `policy` replaces those of the service and its methods. `balancer` chooses the node; it gets the value
         of the parameter called `key`.
+
+        For a service that another app exports, give that `app` and the `version` that this code was written
+        for. If the apps share no engine, `at` has the addresses of its nodes, `HOST:PORT`.
         """
+        from .contracts import Provider
+
+        provider = Provider(app, version, _as_tuple(at)) if app or version or at else None
         known = (*self.services.values(), *self.clients.values())
         spec = next((spec for spec in known if spec.cls is cls), None) or services.describe(cls)
-        self.clients[spec.name] = spec
+        if provider is None:
+            self.clients[spec.name] = spec
+        else:
+            self.clients.setdefault(spec.name, spec)
+            self.features.add("exports")
         tuned = None
-        if policy is not None or balancer is not None:
-            tuned = services.ClientSpec(service=spec, policy=policy, balancer=balancer, key=key)
+        if policy is not None or balancer is not None or provider is not None:
+            tuned = services.ClientSpec(
+                service=spec, policy=policy, balancer=balancer, key=key, provider=provider
+            )
             self.tuned.append(tuned)
         elif key is not None:
             raise InvalidConfiguration(
@@ -153,6 +184,10 @@ class ServiceDeclarations(Declarations):
             return cls
 
         return declare if cls is None else declare(cls)
+
+
+def _as_tuple(given: Any) -> tuple[str, ...]:
+    return tuple(given) if isinstance(given, list | tuple) else (given,)
 
 
 def _rule_of(cls: type[Any], name: str) -> Rule | None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any
 
 from ..context import CURRENT, Call
 from ..runtime import Operations
+from ..runtime.tenancy import Budgets
 from .binding import ServiceBinding
 from .dispatch import Dispatcher, Hosted
 from .quorums import Quorum
@@ -61,6 +62,13 @@ class ObservedDispatcher(Dispatcher):
 
         self._operations.authorize("call", method.target, "", by_name, here)
 
+    def _quota(self, here: Call) -> AbstractAsyncContextManager[None] | None:
+        """Return what counts a call against its tenant's quota, before it can take a place in any queue."""
+        budgets: Budgets | None = self._bindings.get(Budgets)
+        if budgets is None or (who := here.principal) is None or not who.tenant:
+            return None
+        return budgets.admit(who.tenant)
+
     async def run(
         self,
         hosted: Hosted,
@@ -73,7 +81,12 @@ class ObservedDispatcher(Dispatcher):
         CURRENT.set(here)  # An operation notes the current call.
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
-            operation.result = result = await super().run(hosted, arguments, here, finish, limited=limited)
+            if limited and (quota := self._quota(here)) is not None:
+                async with quota:
+                    result = await super().run(hosted, arguments, here, finish)
+            else:
+                result = await super().run(hosted, arguments, here, finish, limited=limited)
+            operation.result = result
         return result
 
     async def iterate(
@@ -88,7 +101,7 @@ class ObservedDispatcher(Dispatcher):
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
             items = super().iterate(hosted, arguments, here, finish, until=until)
-            async with aclosing(items):
+            async with self._quota(here) or nullcontext(), aclosing(items):
                 async for item in items:
                     operation.progress(item)
                     yield item

@@ -1,4 +1,4 @@
-"""How an app declares shared  The rest of the block is loaded with the first declaration."""
+"""How an app declares shared state. The rest of the block is loaded with the first declaration."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from ..ports.guarantees import Durability
 from ..runtime.declarations import Declarations, checked_function, checked_name
 
 if TYPE_CHECKING:
+    from ..codec import EncryptionKeys
     from ..runtime.rules import Who
     from .maps import StrongMap
     from .transactions import Transaction, Transactional
@@ -38,15 +39,20 @@ class StateDeclarations(Declarations):
         durability: Durability = Durability.NONE,
         read: Who | None = None,
         write: Who | None = None,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
     ) -> StrongMap[V]:
         """Declare a strong map of values of type `tp`.
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
+        With `encrypt`, values are stored encrypted. With `per_tenant`, each tenant has its own entries.
         """
         self.restrict("read", name, read)
         self.restrict("write", name, write)
-        return self.declare("map", state.StrongMap(checked_name("a map", name), tp, durability=durability))
+        checked_name("a map", name)
+        mapping = state.StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
+        return self.declare("map", mapping)
 
     @property
     def databases(self) -> Mapping[str, Database]:

@@ -10,12 +10,14 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import msgspec
 
 from ..codec import UNENCODABLE, Codec, UnknownFields, codec_for, type_name
+from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
 from ..context import CURRENT, current, note_failure
 from ..errors import Conflict, CorruptData, Fenced, InvalidArgument, NotRunning
 from ..ports.entropy import Entropy
 from ..ports.guarantees import Consistency, Durability
 from ..ports.store import ABSENT, Batch, Change, Check, Commit, Entry, Put, Store, version_of
 from ..runtime import Attempts, Operations, Step, current_step
+from ..runtime.tenancy import Budgets, tenant_of, tenant_prefix
 from .fencing import Fencing, all_of, commit_fenced, commit_step
 
 __all__ = ["Item", "MapBinding", "MapChange", "StrongMap"]
@@ -65,11 +67,22 @@ class StrongMap(Generic[V]):
     state of each key, not each state in between, when the watcher falls behind.
     """
 
-    def __init__(self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> None:
+    def __init__(
+        self,
+        name: str,
+        tp: type[V],
+        *,
+        durability: Durability = Durability.NONE,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+    ) -> None:
         self.name = name
         self.type = tp
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
+        self.encrypt: EncryptionKeys | None = encrypt
+        self.per_tenant: bool = per_tenant
+        self._guarded = per_tenant or encrypt is not None
         self.codec: Codec[V] = codec_for(tp)
         self._encode = self.codec.encode
         self._has_objects = self.codec.has_objects
@@ -126,8 +139,8 @@ class StrongMap(Generic[V]):
         if expect and self._has_objects:
             former = await binding.store.get(stored)
             if former is not None and former.version == expect:  # Otherwise the commit fails.
-                written = self._unknown.keep(former.value, written)
-        puts = (Put(stored, written),)
+                written = self._unknown.keep(self.opened(former), written)
+        puts = (Put(stored, self._guard(stored, written) if self._guarded else written),)
         commit = Commit(puts) if expect is None else Commit(puts, (), (Check(stored, expect),))
         try:
             if fence is not None or CURRENT.get().execution is not None:
@@ -202,7 +215,7 @@ class StrongMap(Generic[V]):
         async for _ in Attempts(binding.entropy):
             entry = await binding.store.get(stored)
             value = change(entry)
-            put, check = Put(stored, self.encode(value, entry)), Check(stored, version_of(entry))
+            put, check = Put(stored, self.encode(value, entry, stored)), Check(stored, version_of(entry))
             commit = Commit((put,), (), (check,))
             if step is not None:
                 commit = await step.add_to(commit, put.value)
@@ -227,7 +240,8 @@ class StrongMap(Generic[V]):
         left = limit
         after = ""
         observed = binding.operations.observed("scan")
-        with binding.operations.begin("scan", self.name, (prefix, limit)) as operation:
+        owner = tenant_prefix(self) if self.per_tenant else ""  # Observers see keys as they are stored.
+        with binding.operations.begin("scan", self.name, (owner + prefix, limit)) as operation:
             while left is None or left > 0:
                 page = await binding.store.scan(
                     binding.prefix + prefix, after=after, limit=_PAGE if left is None else min(_PAGE, left)
@@ -235,7 +249,7 @@ class StrongMap(Generic[V]):
                 for entry, value in self.readable(page.entries):
                     item = Item(entry.key[len(binding.prefix) :], value, entry.version)
                     if observed:
-                        operation.progress(item)
+                        operation.progress(Item(owner + item.key, value, entry.version))
                     yield item
                     left = None if left is None else left - 1
                 if not page.more:
@@ -275,7 +289,21 @@ class StrongMap(Generic[V]):
                 f"the map {self.name!r} is not declared by the app that runs here",
                 hint="declare it with app.map(...) before the node starts, and use the same app",
             ) from None
+        if self.per_tenant:
+            return msgspec.structs.replace(binding, prefix=binding.prefix + tenant_prefix(self))
         return binding
+
+    def _owner(self, stored: str) -> tuple[str, str]:
+        """Return the tenant of a key in the store, or nothing, and the scope of its encryption."""
+        tenant = tenant_of(stored.split("/", 3)[3]) if self.per_tenant else ""
+        return tenant, f"map/{self.name}/{tenant}"
+
+    def _guard(self, stored: str, written: bytes) -> bytes:
+        """Encrypt a value that is about to be written, and charge it to its tenant's quota."""
+        written = self.sealed(stored, written)
+        if self.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
+            budgets.charge(self._owner(stored)[0], len(stored) + len(written))
+        return written
 
     def _unencodable(self, error: Exception) -> InvalidArgument:
         return InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}")
@@ -308,16 +336,32 @@ class StrongMap(Generic[V]):
         binding.operations.authorize("read", self.name, "", lambda: {"prefix": prefix})
         return binding, binding.prefix + prefix
 
-    def encode(self, value: V, former: Entry | None = None) -> bytes:
+    def encode(self, value: V, former: Entry | None = None, stored: str = "") -> bytes:
         """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
 
-        It keeps the fields of the `former` entry that only a later version of the program knows.
+        It keeps the fields of the `former` entry that only a later version of the program knows. An
+        encrypted or per-tenant map needs the key in the store, `stored`.
         """
         try:
             written = self.codec.encode_valid(value)
         except UNENCODABLE as error:
             raise self._unencodable(error) from error
-        return written if former is None else self._unknown.keep(former.value, written)
+        if former is not None:
+            written = self._unknown.keep(self.opened(former), written)
+        return self._guard(stored, written) if self._guarded else written
+
+    def sealed(self, stored: str, written: bytes) -> bytes:
+        """Return an encoded value, encrypted for the key `stored` if the map is encrypted."""
+        if self.encrypt is None:
+            return written
+        tenant, scope = self._owner(stored)
+        return self.encrypt.encrypt(written, scope, stored, current().bindings[self].entropy.secret, tenant)
+
+    def opened(self, entry: Entry) -> bytes:
+        """Undo `sealed`. Raises `CorruptData` if that is not possible."""
+        if self.encrypt is None:
+            return entry.value
+        return self.encrypt.decrypt(entry.value, self._owner(entry.key)[1], entry.key)
 
     def has_unknown_fields(self, stored: str) -> bool:
         """Return whether an entry was read that has fields which only a later version knows."""
@@ -328,6 +372,8 @@ class StrongMap(Generic[V]):
         for entry in entries:
             try:
                 value = self.decode(entry)
+            except MissingKey:
+                raise  # Otherwise a full map could look empty.
             except CorruptData as error:
                 _log.warning("left out of a scan or a watch: %s", error)
                 continue
@@ -335,15 +381,20 @@ class StrongMap(Generic[V]):
 
     def decode(self, entry: Entry) -> V:
         """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
+        written = entry.value if self.encrypt is None else self.opened(entry)
         try:
-            value = self.codec.decode(entry.value)
+            value = self.codec.decode(written)
         except InvalidArgument as error:
+            if written.startswith(ENCRYPTED):
+                raise MissingKey(
+                    f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
+                ) from None
             raise CorruptData(
                 f"the entry {entry.key!r} of the map {self.name!r} is {error.message}",
                 hint="was the map's type changed? give new fields defaults, or use a new map name",
             ) from error
         if self._has_objects:
-            self._unknown.note(entry.key, entry.value, value)
+            self._unknown.note(entry.key, written, value)
         return value
 
 

@@ -116,7 +116,7 @@ class Transaction:
         """Return the value of `key`, or `default`. The commit fails if it changes before then."""
         stored = self._stored(mapping, key, "read")
         if stored in self._puts:
-            return mapping.codec.decode(self._puts[stored])
+            return mapping.codec.decode(mapping.opened(Entry(stored, self._puts[stored], 0)))
         if stored in self._deletes:
             return default
         if stored not in self._reads:
@@ -173,7 +173,7 @@ class Transaction:
         """
         stored = self._stored(mapping, key, "write")
         former = None if stored in self._deletes else self._reads.get(stored)
-        self._puts[stored] = mapping.encode(value, former)
+        self._puts[stored] = mapping.encode(value, former, stored)
         if stored not in self._deletes and mapping.has_unknown_fields(stored):
             self._unread[stored] = mapping, value
         self._deletes.discard(stored)
@@ -261,7 +261,7 @@ class Transaction:
         for stored, (mapping, value) in self._unread.items():
             if stored not in self._reads:
                 entry = self._reads[stored] = await self._read(stored)
-                self._puts[stored] = mapping.encode(value, entry)
+                self._puts[stored] = mapping.encode(value, entry, stored)
 
     def _checks(self) -> tuple[Check, ...]:
         return tuple(Check(key, version) for key, version in self.reads.items())

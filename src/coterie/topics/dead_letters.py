@@ -22,7 +22,7 @@ from .reading import Position
 from .subscription import Subscription
 from .topic import Topic
 
-__all__ = ["DeadLetter", "DeadLetters"]
+__all__ = ["DeadLetter", "DeadLetters", "records_within"]
 
 _PAGE = 200
 _FAILURE = frozenset({"topic", "group", "partition", "offset", "attempts", "error", "trace"})
@@ -53,7 +53,7 @@ class DeadLetters:
         """Yield the letters that are open now, the oldest of each partition first."""
         for publisher, partition, prefix, bounds in await self._partitions():
             resolved = {entry.key for entry in await read_all(self._store, prefix)}
-            async for stored in _records(publisher, partition, bounds):
+            async for stored in records_within(publisher, partition, bounds):
                 facts = dict(stored.record.headers)
                 # A restored Log reuses offsets, but not outbox numbers.
                 marker = f"{prefix}{stored.offset:016}/{number_of(stored.record)}"
@@ -109,7 +109,9 @@ class DeadLetters:
         return found
 
 
-async def _records(publisher: Publisher, partition: int, bounds: Bounds) -> AsyncGenerator[Stored, None]:
+async def records_within(
+    publisher: Publisher, partition: int, bounds: Bounds
+) -> AsyncGenerator[Stored, None]:
     """Yield the records within `bounds`, without the relay's duplicates."""
     position = Position(bounds.first)
     while position.offset < bounds.next:

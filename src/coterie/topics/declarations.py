@@ -13,6 +13,7 @@ from ..runtime.declarations import Declarations
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from ..codec import EncryptionKeys
     from ..runtime.rules import Who
     from ..state import StrongMap, Transaction
     from .formats import Format
@@ -57,6 +58,8 @@ class TopicDeclarations(Declarations):
         format: Format | None = None,  # noqa: A002
         publish: Who | None = None,
         subscribe: Who | None = None,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
     ) -> Topic[E]:
         """Declare a topic of events of type `tp`, which are kept for `retention_s`.
 
@@ -68,6 +71,8 @@ class TopicDeclarations(Declarations):
         JSON unless `format` says otherwise.
 
         `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
+        With `encrypt`, values are stored encrypted. With `per_tenant`, each event belongs to the tenant that
+        published it: handlers run for that tenant, and `read` shows it to no other.
         """
         partitions = partitions or (1 if at else 16)
         topic = topics.Topic(
@@ -79,6 +84,8 @@ class TopicDeclarations(Declarations):
             subscribe=partial(self.declare, "subscription"),
             at=at,
             format=format,
+            encrypt=encrypt,
+            per_tenant=per_tenant,
         )
         for other in self.topics.values():
             if other.dead_letters.name == name or other.name == topic.dead_letters.name:
@@ -115,6 +122,7 @@ class TopicDeclarations(Declarations):
         Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
         `InvalidArgument` if `initial` is not of the map's type.
         """
+        _check_viewable(topic, into)
         sources = [topics.Source(topic, key, at)]
         operator = topics.fold_over(window)(sources, into, fold, into.encode(initial), then, window)
         return self._declare_view(topics.View(into.name, operator, into, version))
@@ -139,6 +147,7 @@ class TopicDeclarations(Declarations):
         `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
         publish happens exactly once. Keys, times, `version` and errors are as for `view`.
         """
+        _check_viewable(left, right)
         sources = [topics.Source(left, left_key, left_at), topics.Source(right, right_key, right_at)]
         return self._declare_view(
             topics.View(name, topics.Join(sources, window, then, unmatched), None, version)
@@ -149,3 +158,12 @@ class TopicDeclarations(Declarations):
         for subscription in view.subscriptions:
             self.declare("subscription", subscription)
         return view
+
+
+def _check_viewable(*parts: Topic[Any] | StrongMap[Any]) -> None:
+    for part in parts:
+        if part.encrypt is not None or part.per_tenant:
+            raise InvalidConfiguration(
+                f"a view or join cannot use {part!r}: its own state is neither encrypted nor kept per tenant",
+                hint="update the map in a subscriber that takes a transaction",
+            )

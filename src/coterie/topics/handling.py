@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..codec import UNREADABLE
-from ..context import CURRENT, Call
+from ..context import CURRENT, Call, Metadata, Principal
 from ..errors import InvalidArgument, Outcome, Unavailable
 from ..membership import MembershipBlock
 from ..ports.log import Record, Stored
@@ -82,6 +82,9 @@ class Handler:
         runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
         CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
         events = execution.events
+        if topic.per_tenant:
+            owner = Principal("node", "", topic.tenant_of(events[0].record.key))
+            CURRENT.get().metadata = Metadata(principal=owner)
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in events]

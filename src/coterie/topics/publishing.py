@@ -12,7 +12,7 @@ import msgspec
 
 from ..context import CURRENT
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
-from ..ports import Log, Store
+from ..ports import Entropy, Log, Store
 from ..ports.external import ExternalTopic
 from ..ports.log import Bounds, ExpiringLog, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
@@ -77,7 +77,7 @@ class Publisher:
         self._topic = topic
         self._keys = keys
         self._store: Store = runtime.ports.store
-        self._entropy = runtime.ports.entropy
+        self.entropy: Entropy = runtime.ports.entropy
         self._ids = Retention(self._store, IDS_S)
         self.outbox: Outbox = Outbox(runtime, keys, topic.name)
         self.wake: Callable[[int], None] = self.outbox.wake

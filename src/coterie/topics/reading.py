@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from ..background import Background
 from ..errors import InvalidArgument
 from ..ports.log import Segment, Stored
+from ..runtime.tenancy import tenant_prefix
 from .appending import size_of
 from .events import ONLY, Event, event_of, header, number_of
 from .outages import OUTAGES
@@ -98,16 +99,17 @@ class Tail(Generic[E]):
 
     @asynccontextmanager
     async def reader(
-        self, start: Start | list[Position], key: str | None = None
+        self, start: Start | list[Position], key: str | None = None, tenant: str = ""
     ) -> AsyncGenerator[Reader[E], None]:
         """Read from `start`, or resume at the `positions` of an earlier reader. `key` selects one key."""
+        owner = tenant_prefix(self.topic, tenant) if self.topic.per_tenant else ""
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
         if self.topic.at and not self.caches:
             self._background.run(f"looking for new partitions of {self.topic.name}", self._grow)
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
-        reader = Reader(self, positions, ends, key)
+        reader = Reader(self, positions, ends, key, owner)
         self._readers.append(reader)
         try:
             yield reader
@@ -183,7 +185,12 @@ class Reader(Generic[E]):
     """Returns each event of a topic once, those of one partition in order."""
 
     def __init__(
-        self, tail: Tail[E], positions: Sequence[Position], ends: Sequence[Position], key: str | None
+        self,
+        tail: Tail[E],
+        positions: Sequence[Position],
+        ends: Sequence[Position],
+        key: str | None,
+        owner: str,
     ) -> None:
         self.positions: list[Position] = [*positions, *[Position(0)] * (len(ends) - len(positions))]
         """Behind everything that `next` has returned. A partition that was added since is read from 0."""
@@ -191,7 +198,8 @@ class Reader(Generic[E]):
         """Set while there may be something to read."""
         self.changed.set()
         self._tail = tail
-        self._key = key
+        self._key = None if key is None else owner + key
+        self._owner = owner
         self._partition = -1
         self._page: deque[Stored] = deque()
         self._page_end = 0
@@ -227,7 +235,8 @@ class Reader(Generic[E]):
         topic, partition, stored = self._tail.topic, self._partition, self._page[0]
         position, record = self.positions[partition], stored.record
         found: Event[Any] | Gap | None = None
-        if self._key in {None, record.key} and not position.repeats(stored) and not header(record, ONLY):
+        wanted = self._key in {None, record.key} and record.key.startswith(self._owner)
+        if wanted and not position.repeats(stored) and not header(record, ONLY):
             try:
                 found = event_of(await topic.decoded(record), topic.name, partition, stored)
             except InvalidArgument as error:

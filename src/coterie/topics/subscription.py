@@ -158,6 +158,7 @@ def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | No
     if given is topic or not topic.is_like(given):
         raise InvalidConfiguration(
             f"the dead letters of {topic!r} cannot go to {given!r}",
-            hint="dead_letter= takes True, False, or another topic of the app with the same type and format",
+            hint="dead_letter= takes True, False, or another topic of the app with the same type and format"
+            " and per_tenant; an encrypted topic can only use its own",
         )
     return given

@@ -11,12 +11,22 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast
 from urllib.parse import urlsplit
 
 from ..codec import UNENCODABLE, Codec, codec_for, type_name
+from ..codec.encryption import EncryptionKeys, MissingKey
 from ..context import current
-from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, NotRunning
+from ..errors import (
+    CorruptData,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotRunning,
+    Outcome,
+    Unavailable,
+)
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.store import Put, validate_key
 from ..runtime import checked_name
+from ..runtime.tenancy import tenant_of, tenant_prefix
 from .events import Event, escaped
 from .formats import Format, Json, MessagePack, Pending, when_ready
 from .positions import checked_start
@@ -50,6 +60,8 @@ class Topic(Generic[E]):
         subscribe: Callable[[Subscription[Any]], object],
         at: str = "",
         format: Format | None = None,  # noqa: A002
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
     ) -> None:
         self.name: str = checked_name("a topic", name)
         if type(partitions) is not int or not 1 <= partitions <= _MOST_PARTITIONS:
@@ -63,6 +75,10 @@ class Topic(Generic[E]):
         check_plain_functions(f"the topic {name!r}", key=key)
         if not isinstance(format, Format | None):
             raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
+        if at and (per_tenant or encrypt is not None):
+            raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted or kept per tenant")
+        self.encrypt: EncryptionKeys | None = encrypt
+        self.per_tenant: bool = per_tenant
         self.type: type[E] = tp
         self.codec: Codec[E] = codec_for(tp)
         self.partitions: int = partitions
@@ -71,7 +87,7 @@ class Topic(Generic[E]):
         """The URL of the topic, if it belongs to other programs."""
         url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
         self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
-        self.has_keys: bool = key is not None or bool(at)
+        self.has_keys: bool = key is not None or bool(at) or per_tenant
         self._native = type(self.format) is MessagePack and not at
         self.key: Callable[[E], str] | None = key
         self._subscribe = subscribe
@@ -96,6 +112,8 @@ class Topic(Generic[E]):
             retention_s=self.retention_s,
             subscribe=self._subscribe,
             format=self.format,
+            encrypt=self.encrypt,
+            per_tenant=self.per_tenant,
         )
         letters.name += _DEAD  # It may be longer than a declared name.
         letters.holds_dead_letters = True
@@ -103,7 +121,16 @@ class Topic(Generic[E]):
 
     def is_like(self, other: object) -> bool:
         """Return whether `other` is a topic that can hold the records of this one."""
-        return isinstance(other, Topic) and (other.type, type(other.format)) == (self.type, type(self.format))
+        return isinstance(other, Topic) and other.layout == self.layout
+
+    @property
+    def layout(self) -> tuple[object, ...]:
+        """All that decides how its records are read."""
+        return self.type, type(self.format), self.per_tenant, self.encrypt and self._ruled_as
+
+    def tenant_of(self, key: str) -> str:
+        """Return the tenant of the event with this stored key; empty unless the topic is per tenant."""
+        return tenant_of(key) if self.per_tenant else ""
 
     @property
     def with_dead_letters(self) -> tuple[Topic[E], Topic[E]]:
@@ -147,7 +174,8 @@ class Topic(Generic[E]):
         publisher = self.binding()
         if publisher.operations.authorizer is not None:
             self._authorized(outgoing)
-        await publisher.sender.publish(outgoing, id, after_s)
+        id_ = tenant_prefix(self) + id if id and self.per_tenant else id
+        await publisher.sender.publish(outgoing, id_, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
@@ -193,12 +221,31 @@ class Topic(Generic[E]):
             raise InvalidArgument(
                 f"the key of an event must be text of up to 200 characters, not {key!r:.60}"
             )
+        if self.per_tenant:
+            key = tenant_prefix(self) + key
         if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
             validate_key(key, _MOST_BYTES)
+        if self.encrypt is not None:
+            random = self.binding().entropy.secret
+            value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
         return Record(value, key, _merged(own, headers) if headers else (*own.items(),))
+
+    def _scope(self, key: str) -> str:
+        return f"topic/{self._ruled_as}/{self.tenant_of(key)}"
+
+    def _decrypted(self, record: Record, keys: EncryptionKeys) -> Record:
+        try:
+            value = keys.decrypt(record.value, self._scope(record.key), record.key)
+        except MissingKey as error:  # The event is fine, so it waits for the key.
+            raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
+        except CorruptData as error:
+            raise InvalidArgument(error.message) from None
+        return Record(value, record.key, record.headers)
 
     def decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
+        if self.encrypt is not None:
+            record = self._decrypted(record, self.encrypt)
         if self._native:
             return self.codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:
@@ -264,6 +311,9 @@ class Topic(Generic[E]):
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
     def _subscribing(self, gives: Any, **options: Any) -> Subscribing[Any]:
+        if self.per_tenant and gives == "batch":
+            raise InvalidConfiguration(f"a batch of {self!r} would mix tenants", hint="use subscribe")
+
         def subscribe(handler: Any) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
             self._subscribe(subscription)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..codec import record_decoder
+from ..codec.encryption import ENCRYPTED
 from ..errors import CorruptData, TooLarge
 from ..ports import Entropy, Store
 from ..ports.store import Check, Commit, Put
@@ -26,7 +27,7 @@ MOST_BYTES = 64 * 1024 * 1024
 INLINE_BYTES = 32 * 1024
 """Larger values have pieces of their own."""
 _PIECE_BYTES = 256 * 1024
-_PIECES, _ENCRYPTED = b"\xc1p", b"\xc1e"
+_PIECES = b"\xc1p"
 """What no value in MessagePack begins with."""
 
 
@@ -55,18 +56,18 @@ class Seals:
 
     def open(self, kept: bytes) -> bytes:
         """Return the value that was sealed."""
-        if not kept.startswith(_ENCRYPTED):
+        if not kept.startswith(ENCRYPTED):
             return kept
         if self._encryption is None:
             raise CorruptData(
                 f"the values of the run {self._path} are encrypted",
                 hint="declare the workflow with its keys: @app.workflow(encrypt=...)",
             )
-        return self._encryption.decrypt(kept[len(_ENCRYPTED) :], self._scope, self._path)
+        return self._encryption.decrypt(kept, self._scope, self._path)
 
     def is_mark(self, kept: bytes, digest: bytes) -> bool:
         """Return whether `kept` is what is kept of `digest`."""
-        return kept == digest if self._encryption is None else kept in self._encryption.marks(digest)
+        return kept == digest if self._encryption is None else self._encryption.is_mark(kept, digest)
 
 
 class Payloads(Seals):
@@ -126,8 +127,8 @@ class Payloads(Seals):
         """Return a small value as it is kept."""
         if self._encryption is None or not value:
             return value
-        return _ENCRYPTED + self._encryption.encrypt(value, self._scope, self._path, self._secret)
+        return self._encryption.encrypt(value, self._scope, self._path, self._secret)
 
     def mark(self, digest: bytes) -> bytes:
         """Return what is kept of a digest: from it alone, nobody can guess what it is of."""
-        return digest if self._encryption is None else self._encryption.marks(digest)[0]
+        return digest if self._encryption is None else self._encryption.mark(digest)

@@ -266,7 +266,7 @@ ROTATION, KEYS = test_keys_rotate_and_the_issuer_may_be_away, test_api_keys_and_
         (ROTATION, Issuer.authenticate, "found[1] <= self._clock.time()", "False"),
         (KEYS, ApiKeys.verify, "_digest(text)", "key.digest"),
         (KEYS, AuthenticatingAccess.authorize, "permissions.check(", "permissions.authorize("),
-        (test_topics_and_tickets_obey_the_rule, AuthenticatingAccess.ticket_key, "self._ticket_key + ", ""),
+        (test_topics_and_tickets_obey_the_rule, AuthenticatingAccess.ticket_keys, "self._ticket_key + ", ""),
     ],
 )
 async def test_a_broken_safeguard_is_noticed(test: Any, function: Any, old: str, new: str) -> None:

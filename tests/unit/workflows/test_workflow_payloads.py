@@ -187,7 +187,7 @@ def test_keys_that_are_none_are_refused() -> None:
         ("map", "b", sealed),
         ("top", "a", sealed),
         ("map", "a", sealed[:-1]),
-        ("map", "a", sealed[:5]),
+        ("map", "a", sealed[:7]),
     ):
         with pytest.raises(CorruptData, match="was changed, or is in a wrong place"):
             keys.decrypt(value, scope, place)

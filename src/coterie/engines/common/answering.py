@@ -147,7 +147,7 @@ class Answering(Connection):
 
     def _take_datagram(self, message: Datagram) -> None:
         handler = self.listener.handlers.datagram
-        if handler is not None:
+        if handler is not None and self.listener.handlers.takes_datagrams_of(self.identity):
             try:
                 handler(message.body, self.peer)
             except Exception as error:  # noqa: BLE001 - a handler must not raise, but the peer is not to blame

@@ -5,11 +5,29 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Collection
+from typing import Protocol, Self, TypeVar
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from ...errors import InvalidConfiguration
+from ...ports.engine import RotatingUrl
 
-__all__ = ["options_of", "split_url", "tls_context", "validate_certificates"]
+__all__ = ["options_of", "split_url", "tls_context", "validate_certificates", "with_latest_login"]
+
+
+class _Config(Protocol):
+    @property
+    def url(self) -> str: ...
+
+    @classmethod
+    def from_url(cls, url: str) -> Self: ...
+
+
+C = TypeVar("C", bound=_Config)
+
+
+def with_latest_login(config: C) -> C:
+    """Return the configuration to log in with now: the password may have been rotated."""
+    return config.from_url(config.url.versions()[0]) if isinstance(config.url, RotatingUrl) else config
 
 
 def split_url(url: str) -> SplitResult:

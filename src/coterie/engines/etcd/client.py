@@ -20,6 +20,7 @@ from ...errors import (
     Unavailable,
 )
 from ...ports.entropy import Entropy
+from ..common.urls import with_latest_login
 from .config import EtcdConfig
 from .messages import credentials, first_text, range_request
 from .refusals import FailedCall, failed_call
@@ -241,7 +242,8 @@ class Client:
         await asyncio.shield(self._logging_in)
 
     async def _authenticate(self, member: int) -> None:
-        request = credentials(self.config.user, self.config.password)
+        login = with_latest_login(self.config)
+        request = credentials(login.user, login.password)
         try:
             response = await self._method(member, _AUTHENTICATE)(
                 request, timeout=self.config.attempt_timeout_s

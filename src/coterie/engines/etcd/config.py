@@ -40,6 +40,8 @@ class EtcdConfig:
     """How many calls are sent at a time; others wait."""
     max_waiting: int = 65_536
     """How many calls may wait for their answers; more are refused."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         if not self.endpoints or not all(_ADDRESS.fullmatch(address) for address in self.endpoints):
@@ -80,6 +82,7 @@ class EtcdConfig:
         except ValueError as error:
             raise InvalidConfiguration(f"timeout_s is a number of seconds: {error}") from None
         return cls(
+            url=url,
             endpoints=tuple(host if _has_port(host) else f"{host}:2379" for host in hosts.split(",")),
             user=unquote(user),
             password=unquote(password),

@@ -12,6 +12,7 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.postgres.engine:open_engine",
     open_earlier="coterie.engines.postgres.earlier:open_earlier",
     open_participant="coterie.engines.postgres.participant:PostgresParticipant",
+    rotates_login=True,
     guarantees="coterie.engines.postgres.guarantees:CONFIGURATIONS",
     requirement="coterie[postgres]",
     servers={"postgres": "coterie.testing.lab.postgres:Postgres"},

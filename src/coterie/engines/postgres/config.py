@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from ...errors import InvalidConfiguration
@@ -22,7 +22,7 @@ _SWITCH = {"on": True, "off": False}
 class PostgresConfig:
     """The database's address and login, and the bounds that the client keeps. Validated on construction."""
 
-    dsn: str
+    dsn: str = field(repr=False)
     """The URL for asyncpg: credentials, hosts, database, and options such as `sslmode` and `sslrootcert`."""
     schema: str = "coterie"
     """The schema with the engine's tables and functions, which creates it if there is none."""
@@ -38,6 +38,8 @@ class PostgresConfig:
     """How many operations one transaction holds at most."""
     max_batch_bytes: int = 8 * 1024 * 1024
     """How many bytes of values one transaction holds, unless a single operation has more."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         if not _SCHEMA.fullmatch(self.schema):
@@ -71,6 +73,7 @@ class PostgresConfig:
             raise InvalidConfiguration(f"prepared must be on or off, not {own['prepared']!r}")
         try:
             return cls(
+                url=url,
                 dsn=dsn,
                 schema=own.get("schema", "coterie"),
                 operation_timeout_s=float(own.get("timeout_s", 10.0)),

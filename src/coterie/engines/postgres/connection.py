@@ -13,6 +13,7 @@ from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDen
 from ...forks import keep_transport_from_children
 from ...ports.entropy import Entropy
 from ..common.shared import ignore_error
+from ..common.urls import with_latest_login
 from .config import PostgresConfig
 
 __all__ = ["AlreadyApplied", "Connection", "connect_errors", "connect_options", "error_of"]
@@ -201,7 +202,7 @@ def connect_options(config: PostgresConfig) -> dict[str, Any]:
     """Return what asyncpg is to be told to connect."""
     several = "," in config.dsn.partition("//")[2].partition("/")[0]
     return {
-        "dsn": config.dsn,
+        "dsn": with_latest_login(config).dsn,
         "statement_cache_size": 100 if config.prepared else 0,
         **({"target_session_attrs": "read-write"} if several else {}),
     }

@@ -43,6 +43,8 @@ class RedisConfig:
     max_kept_changes: int = 4096
     """How many commits the server keeps for watches that lost their connection. After more than that, a watch
     begins again with a snapshot."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         if not self.host:
@@ -92,6 +94,7 @@ class RedisConfig:
             ) from None
         options = options_of(parts, _OPTIONS)
         return cls(
+            url=url,
             host=parts.hostname or "",
             port=port,
             database=database,

@@ -8,6 +8,8 @@
 Each side proves that it knows the key with an HMAC over both fresh nonces and its own role, so that no
 proof can be replayed or reflected (the pattern of SCRAM, RFC 5802, without its passwords). `ends` names both
 sockets of the connection, so a proof that a stranger relays over another connection is worthless.
+
+During a rotation, the listener sends a proof for each key, and the caller answers with one they share.
 """
 
 from __future__ import annotations
@@ -22,10 +24,20 @@ from .messages import MAGIC, VERSION, Hello, Message, Proof, Reject, Welcome
 __all__ = ["CallerHandshake", "ListenerHandshake"]
 
 _NONCE_BYTES = 16
+_PROOF_BYTES = 32
 
 
 def _prove(key: str, role: str, a: bytes, b: bytes, ends: str) -> bytes:
     return hmac.digest(key.encode(), role.encode() + a + b + ends.encode(), hashlib.sha256)
+
+
+def _all_of(key: str | tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(filter(None, (key,) if isinstance(key, str) else key))
+
+
+def _is_among(proof: bytes, proofs: bytes) -> bool:
+    starts = range(0, len(proofs), _PROOF_BYTES)
+    return any(hmac.compare_digest(proof, proofs[start : start + _PROOF_BYTES]) for start in starts)
 
 
 def _check_nonce(nonce: bytes) -> None:
@@ -36,8 +48,8 @@ def _check_nonce(nonce: bytes) -> None:
 class CallerHandshake:
     """The caller's side. `nonce` is 16 fresh random bytes."""
 
-    def __init__(self, key: str, nonce: bytes, ends: str = "") -> None:
-        self._key = key
+    def __init__(self, key: str | tuple[str, ...], nonce: bytes, ends: str = "") -> None:
+        self._keys = _all_of(key)
         self._ends = ends
         self._nonce = nonce
 
@@ -59,26 +71,27 @@ class CallerHandshake:
         if message.version != VERSION:
             raise ProtocolError(f"the peer speaks version {message.version} of the wire, not {VERSION}")
         _check_nonce(message.nonce)
-        if not self._key:
+        if not self._keys:
             if message.proof:
                 raise PermissionDenied(
                     "the peer demands a cluster key", hint="set COTERIE_CLUSTER_KEY to the one of the cluster"
                 )
             return None
-        expected = _prove(self._key, "listener", self._nonce, message.nonce, self._ends)
-        if not hmac.compare_digest(message.proof, expected):
+        bound = (self._nonce, message.nonce, self._ends)
+        shared = [key for key in self._keys if _is_among(_prove(key, "listener", *bound), message.proof)]
+        if not shared:
             raise PermissionDenied(
                 "the peer does not know the cluster key, or relays the connection",
                 hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a tunnel, set COTERIE_TLS=always",
             )
-        return Proof(_prove(self._key, "caller", self._nonce, message.nonce, self._ends))
+        return Proof(_prove(shared[0], "caller", *bound))
 
 
 class ListenerHandshake:
     """The listener's side. Calls may be taken once it is `complete`."""
 
-    def __init__(self, key: str, nonce: bytes, ends: str = "") -> None:
-        self._key = key
+    def __init__(self, key: str | tuple[str, ...], nonce: bytes, ends: str = "") -> None:
+        self._keys = _all_of(key)
         self._ends = ends
         self._nonce = nonce
         self._expected: bytes | None = None
@@ -90,7 +103,7 @@ class ListenerHandshake:
         Raises `PermissionDenied` or `ProtocolError`. The caller gets to see the message of the error.
         """
         if self._expected is not None:
-            if not isinstance(message, Proof) or not hmac.compare_digest(message.proof, self._expected):
+            if not isinstance(message, Proof) or not _is_among(message.proof, self._expected):
                 raise PermissionDenied("the caller did not prove that it knows the cluster key")
             self.complete = True
             return None
@@ -99,10 +112,9 @@ class ListenerHandshake:
         if message.version != VERSION:
             raise ProtocolError(f"version {message.version} of the wire is not spoken here, only {VERSION}")
         _check_nonce(message.nonce)
-        if not self._key:
+        if not self._keys:
             self.complete = True
             return Welcome(VERSION, self._nonce, b"")
-        self._expected = _prove(self._key, "caller", message.nonce, self._nonce, self._ends)
-        return Welcome(
-            VERSION, self._nonce, _prove(self._key, "listener", message.nonce, self._nonce, self._ends)
-        )
+        bound = (message.nonce, self._nonce, self._ends)
+        self._expected = b"".join(_prove(key, "caller", *bound) for key in self._keys)
+        return Welcome(VERSION, self._nonce, b"".join(_prove(key, "listener", *bound) for key in self._keys))

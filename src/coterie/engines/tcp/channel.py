@@ -33,7 +33,7 @@ class CallingConnection(Calling, TcpConnection):
         super().connection_made(transport)
         self.tls = self._channel.start_tls(self)
         if self.tls is None:
-            self._say_hello(self.limits.cluster_key)
+            self._say_hello(self.limits.keys())
         else:
             self.tls.receive(b"")
 
@@ -42,11 +42,13 @@ class CallingConnection(Calling, TcpConnection):
             return data
         before, data = self.tls.peer, self.tls.receive(data)
         if self.tls.peer is not before:
-            self._say_hello("")
+            self._say_hello(())
         return data
 
-    def _say_hello(self, key: str) -> None:
-        self._handshake = CallerHandshake(key, self._nonce, self.ends(caller="sockname", listener="peername"))
+    def _say_hello(self, keys: tuple[str, ...]) -> None:
+        self._handshake = CallerHandshake(
+            keys, self._nonce, self.ends(caller="sockname", listener="peername")
+        )
         self.send(self._handshake.hello())
 
     def greet(self, message: Message) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
@@ -23,6 +24,8 @@ class WireConfig(CallLimits):
 
     cluster_key: str = field(default="", repr=False)
     """A secret that all nodes share. On a connection without TLS, peers prove that they know it."""
+    rotated_keys: Callable[[], tuple[str, ...]] = field(default=tuple, repr=False)
+    """Returns the keys that are valid now in place of `cluster_key`, if that can change."""
     credentials: Credentials | None = None
     """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
     mesh: bool = False
@@ -54,6 +57,10 @@ class WireConfig(CallLimits):
     def max_frame_bytes(self) -> int:
         """The limit of a frame: a body, and room for what goes before it."""
         return self.max_body_bytes + 65_536
+
+    def keys(self) -> tuple[str, ...]:
+        """Return the cluster keys that a handshake accepts now."""
+        return (self.rotated_keys() or (self.cluster_key,)) if self.cluster_key else ()
 
     def needs_tls(self, *, local: bool) -> bool:
         """Return whether a connection must use TLS. A `local` one is on loopback or a Unix socket."""

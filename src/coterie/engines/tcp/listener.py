@@ -65,7 +65,7 @@ class AcceptedConnection(Answering, TcpConnection):
             )
         else:
             ends = self.ends(caller="peername", listener="sockname")
-            self._handshake = ListenerHandshake(config.cluster_key, self._nonce, ends)
+            self._handshake = ListenerHandshake(config.keys(), self._nonce, ends)
 
     @property
     def _local(self) -> bool:

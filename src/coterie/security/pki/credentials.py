@@ -57,7 +57,7 @@ class NodeCredentials:
         self.watchers: dict[Callable[[], None], None] = {}
         self.denied: Collection[str] = ()
         self.registered_at: Callable[[str], Collection[str]] = lambda address: ()
-        """Returns the identities of the members that are registered at an address."""
+        """Returns the identities of the members that are registered at an address, or patterns for them."""
         self.current: Contexts | None = None
         """None until TLS is first used."""
         self._clock = clock
@@ -88,7 +88,8 @@ class NodeCredentials:
             raise PermissionDenied(f"{name} was revoked with `coterie ca deny`")
         if name != self.identity and not any(fnmatchcase(name, pattern) for pattern in self._peers):
             raise PermissionDenied(f"{name} is not among the tls_peers of {self.identity}")
-        if address and (expected := self.registered_at(address)) and name not in expected:
+        expected = self.registered_at(address) if address else ()
+        if expected and not any(name == each or fnmatchcase(name, each) for each in expected):
             raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
 
     def out_of_date(self, certificate: Certificate) -> str:
@@ -131,15 +132,25 @@ class KeyCredentials(NodeCredentials):
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
         super().__init__(node_identity(DEFAULT_CLUSTER, app, name), ("*",), clock)
-        self._cluster_key = cluster_key
+        self.keys: Sequence[str] = (cluster_key,)
+        """The first signs this node's certificate. Peers may use any of them."""
         self._entropy = entropy
 
     def _load(self) -> Contexts:
         from .certificates import Key, Root
 
-        root, key = Root.derive(self._cluster_key), Key(self._entropy.secret(32))
+        roots = [Root.derive(each) for each in self.keys]
+        root, key = roots[0], Key(self._entropy.secret(32))
         chain = root.issue(self.identity, key.public, root.not_before, root.not_after)
-        return self._build(chain, key.pem, root.pem)
+        return self._build(chain, key.pem, b"".join(each.pem for each in roots))
+
+    def rotate(self, keys: Sequence[str]) -> None:
+        """Use these cluster keys from now on. Open connections are replaced without losing a call."""
+        if keys != self.keys:
+            self.keys = keys
+            if self.current is not None:
+                self.current = self._load()
+                self.notify()
 
 
 class FileCredentials(NodeCredentials):

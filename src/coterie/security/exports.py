@@ -1,0 +1,202 @@
+"""Calls between apps. A node of another app reaches exported services only, as the principal `app:NAME`.
+
+Such a call names both apps and the version in its target: `web>billing@1.2/Billing.charge`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
+from typing import Any, cast
+
+import msgspec
+
+from ..context import Metadata, Principal
+from ..errors import NotFound, Outcome, PermissionDenied, RemoteError
+from ..membership import Endpoint, MemberDirectory
+from ..membership.membership import Membership
+from ..ports.wire import Channel, Failure, Handlers, Request
+from ..runtime import Block, Channels, Runtime
+from ..services.contracts import VERSION, Export, Provider
+from ..services.declarations import ServiceDeclarations
+from .permissions import Permissions
+from .pki.credentials import NodeCredentials
+
+__all__ = ["FOR_TENANTS", "ExportBlock"]
+
+FOR_TENANTS = "coterie:tenants"
+"""The permission of an app that is trusted to say which tenant it calls for."""
+_TARGET = re.compile(rf"([\w-]{{1,64}})>([\w-]{{1,64}})@({VERSION})/(.*)", re.ASCII | re.DOTALL)
+_IDENTITY = re.compile(r"spiffe://[^/]+/app/([^/]+)/node/[^/]+")
+
+
+class ExportBlock(Block):
+    """Runs if the app exports a service or calls an export, or if its nodes accept further `tls_peers`."""
+
+    name = "exports"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._routes: list[_Route] = []
+        for client in cast("ServiceDeclarations", runtime.app).tuned:
+            if client.provider is not None:
+                route = _Route(runtime, client.service.name, client.provider)
+                runtime.bindings[Provider, client] = route
+                self._routes.append(route)
+        runtime.bindings[Export] = lambda handlers: _Guard(runtime, handlers).handlers()
+
+    async def open(self) -> None:
+        credentials = self.runtime.ports.credentials
+        if isinstance(credentials, NodeCredentials) and _IDENTITY.fullmatch(credentials.identity):
+            members_at = credentials.registered_at
+            credentials.registered_at = lambda address: members_at(address) or self._expected_at(address)
+        for route in self._routes:
+            await route.open()
+
+    def _expected_at(self, address: str) -> list[str]:
+        """Return the identities that may answer at an address, so that no app can pose as another."""
+        return [f"spiffe://*/app/{each.provider.app}/node/*" for each in self._routes if address in each]
+
+    async def close(self) -> None:
+        for route in self._routes:
+            await route.close()
+
+    def status(self) -> Mapping[str, Any]:
+        return {name: " and ".join(each.versions) for name, each in self.runtime.app.declared(Export).items()}
+
+
+class _Guard:
+    """Stands between the wire and the handlers of a node."""
+
+    def __init__(self, runtime: Runtime, inner: Handlers) -> None:
+        self._app = runtime.app.name
+        self._exports = runtime.app.declared(Export)
+        self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
+        self._inner = inner
+
+    def handlers(self) -> Handlers:
+        return msgspec.structs.replace(
+            self._inner, request=self._request, stream=self._stream, takes_datagrams_of=self._is_member
+        )
+
+    def _is_member(self, identity: str) -> bool:
+        return (found := _IDENTITY.fullmatch(identity)) is None or found[1] == self._app
+
+    def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
+        return self._answer(request) if self._admit(request) else self._inner.request(request)
+
+    def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+        return self._items(request) if self._admit(request) else self._inner.stream(request)
+
+    async def _answer(self, request: Request) -> bytes:
+        with self._hiding_bugs():
+            return await self._inner.request(request)
+
+    async def _items(self, request: Request) -> AsyncGenerator[bytes, None]:
+        with self._hiding_bugs():
+            async with aclosing(self._inner.stream(request)) as items:
+                async for item in items:
+                    yield item
+
+    @contextmanager
+    def _hiding_bugs(self) -> Iterator[None]:
+        """Keep the message and the traceback of an undeclared error within this app."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - logged, and sent to the caller
+            failure = self._inner.failure(error)
+            if failure.code == RemoteError.code:
+                failure = Failure(failure.code, f"an internal error of {self._app}; its log has the details")
+            raise failure from None
+
+    def _admit(self, request: Request) -> bool:
+        """Return whether another app calls. If so, check the call, and replace its target and principal."""
+        if (parts := _TARGET.fullmatch(request.target)) is None:
+            if self._is_member(request.identity):
+                return False
+            raise PermissionDenied(
+                f"{request.identity} may only call the services that {self._app} exports",
+                hint=f"use app.client(..., app={self._app!r}, version=...)",
+            )
+        caller, provider, version, target = parts.groups()
+        certified = _IDENTITY.fullmatch(request.identity)
+        who = Principal("app", certified[1] if certified else caller)
+        method = target.partition("(")[0]
+        export = self._exports.get(method.partition(".")[0])
+        if export is None or provider != self._app:
+            raise _not_here(f"this node of {self._app} does not export {method[:200]!r} of {provider}")
+        if not export.satisfies(version):
+            raise _not_here(
+                f"{provider} exports {export.name} {' and '.join(export.versions)}, not {version}"
+            )
+        self._permissions.check(who, "call", method)
+        metadata = request.metadata or Metadata()
+        if metadata.principal is not None:
+            who = self._for_tenant(who, metadata.principal.tenant)
+        request.target, request.metadata = target, msgspec.structs.replace(metadata, principal=who)
+        return True
+
+    def _for_tenant(self, who: Principal, tenant: str) -> Principal:
+        return (
+            msgspec.structs.replace(who, tenant=tenant) if self._permissions.holds(who, FOR_TENANTS) else who
+        )
+
+
+def _not_here(message: str) -> Failure:
+    """Return a refusal after which the caller tries the other nodes: some may be upgraded already."""
+    return Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
+
+
+class _Route(Channels):
+    """The channels of one client to the nodes of another app, and its directory of them."""
+
+    def __init__(self, runtime: Runtime, service: str, provider: Provider) -> None:
+        ports = runtime.ports
+        super().__init__(ports.wire)
+        self.provider = provider
+        self.serving: Mapping[str, Sequence[Endpoint]] = {
+            service: tuple(Endpoint(each, each) for each in provider.addresses)
+        }
+        self._prefix = f"{runtime.app.name}>{provider.app}@{provider.version}/"
+        self._members = Membership(
+            ports.store,
+            f"{provider.app}/member/",
+            clock=ports.clock,
+            entropy=ports.entropy,
+            on_event=self._refresh,
+        )
+        self.wait_changed = self._members.wait_changed
+
+    def __missing__(self, address: str) -> Channel:
+        channel = self[address] = _Prefixed(self._wire.connect(address), self._prefix)
+        return channel
+
+    def _refresh(self, _event: object) -> None:
+        self.serving = MemberDirectory(self._members).serving
+        self.retain(each.address for each in self._members.view.members.values())
+
+    async def open(self) -> None:
+        if not self.provider.addresses:
+            await self._members.start()
+
+    async def close(self) -> None:
+        await asyncio.gather(self._members.close(), super().close())
+
+
+class _Prefixed:
+    """A channel that puts `prefix` before each target."""
+
+    def __init__(self, inner: Channel, prefix: str) -> None:
+        self._inner = inner
+        self._prefix = prefix
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def request(self, target: str, body: bytes, **options: Any) -> Coroutine[Any, Any, bytes]:
+        return self._inner.request(self._prefix + target, body, **options)
+
+    def stream(self, target: str, body: bytes, **options: Any) -> AsyncIterator[bytes]:
+        return self._inner.stream(self._prefix + target, body, **options)

@@ -1,0 +1,119 @@
+"""Re-encrypts maps with their current keys, and finds what else still needs an old key."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from ..codec.encryption import ENCRYPTED, key_id
+from ..errors import Conflict, CorruptData
+from ..ports.store import Check, Commit, Entry, Put
+from ..runtime import Attempts, Runtime
+from ..runtime.reading import pages
+from ..state import StrongMap
+from ..topics import Topic
+from ..topics.dead_letters import records_within
+from ..workflows import Workflow
+
+__all__ = ["Finding", "rekey"]
+
+
+class Finding(msgspec.Struct, frozen=True, order=True):
+    """How many values of a place were found under a key that is not the current one."""
+
+    place: str
+    key: str
+    """The id of the key, or `none` for values that are not encrypted."""
+    state: str
+    """`rewritten`, `remaining` or `unreadable`."""
+    values: int
+
+
+async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
+    """Rewrite each entry of an encrypted map that is not under its current key. Nodes may keep running.
+
+    Each entry is replaced by compare-and-set, so this loses no write, and can be interrupted and repeated.
+    Events and the journals of runs never change, so they are only counted.
+    """
+    app, job = runtime.app, _Rekeying(runtime, dry_run=dry_run)
+    maps, topics = app.declared(StrongMap).values(), app.declared(Topic).values()
+    declared: Iterable[Any] = (*maps, *topics, *app.declared(Workflow).values())
+    retired = {id_ for each in declared if each.encrypt is not None for id_ in each.encrypt.retired()}
+    for mapping in maps:
+        await job.rewrite(mapping)
+    # Events move between the outbox and the Log, in both directions. So look at the Store before and after.
+    before = await job.count_records(retired)
+    for topic in topics:
+        for each in topic.with_dead_letters:
+            await job.count_events(each)
+    found = job.found + (before | await job.count_records(retired))
+    return sorted(Finding(place, id_.hex() or "none", state, n) for (place, id_, state), n in found.items())
+
+
+class _Rekeying:
+    def __init__(self, runtime: Runtime, *, dry_run: bool) -> None:
+        self.found: Counter[tuple[str, bytes, str]] = Counter()
+        self._runtime = runtime
+        self._store = runtime.ports.store
+        self._dry_run = dry_run
+
+    async def rewrite(self, mapping: StrongMap[Any]) -> None:
+        if mapping.encrypt is None:
+            return
+        async for page in pages(self._store, self._runtime.bindings[mapping].prefix):
+            states = await asyncio.gather(*(self._rewrite(mapping, entry) for entry in page))
+            for entry, state in zip(page, states, strict=True):
+                if state:
+                    self.found[f"map {mapping.name}", key_id(entry.value), state] += 1
+
+    async def _rewrite(self, mapping: StrongMap[Any], entry: Entry | None) -> str:
+        """Return the `state` of the entry afterwards; empty if there was nothing to do."""
+        async for _ in Attempts(self._runtime.ports.entropy):
+            if entry is None:
+                return ""
+            try:
+                value = mapping.sealed(entry.key, mapping.opened(entry))
+            except CorruptData:
+                return "unreadable"
+            if key_id(value) == key_id(entry.value):
+                return ""
+            if self._dry_run:
+                break
+            try:
+                unchanged = Check(entry.key, entry.version)
+                await self._store.commit(Commit((Put(entry.key, value, entry.lease),), (), (unchanged,)))
+            except Conflict:
+                entry = await self._store.get(entry.key)
+            else:
+                return "rewritten"
+        return "remaining"
+
+    async def count_events(self, topic: Topic[Any]) -> None:
+        if topic.encrypt is None:
+            return
+        publisher = topic.binding()
+        await publisher.create()
+        for partition in range(topic.partitions):
+            bounds = await publisher.log.bounds(publisher.name, partition)
+            async for stored in records_within(publisher, partition, bounds):
+                id_ = key_id(stored.record.value)
+                if id_ != topic.encrypt.current(topic.tenant_of(stored.record.key)):
+                    self.found[f"topic {topic.name}", id_, "remaining"] += 1
+
+    async def count_records(self, retired: set[bytes]) -> Counter[tuple[str, bytes, str]]:
+        """Count the values within the blocks' own records: runs, journals and the outbox.
+
+        This looks for the six bytes that such a value begins with, so it needs to know no record's layout.
+        """
+        found: Counter[tuple[str, bytes, str]] = Counter()
+        if retired:
+            async for page in pages(self._store, f"{self._runtime.app.name}/"):
+                for entry in page:
+                    if (block := entry.key.split("/")[1]) != "map":
+                        for id_ in retired:
+                            found[f"{block} records", id_, "remaining"] += entry.value.count(ENCRYPTED + id_)
+        return found

@@ -1,0 +1,180 @@
+"""Another team's app has a certificate of the same CA, and wants more than what is exported to it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from guarded_shop import fails_with_mutant
+
+from coterie import (
+    ANYONE,
+    App,
+    CoterieError,
+    NotFound,
+    PermissionDenied,
+    Principal,
+    RemoteError,
+    Role,
+    acting_as,
+    allow,
+    principal,
+)
+from coterie.app.compatibility import compare
+from coterie.engines.system import SystemEntropy
+from coterie.errors import InvalidConfiguration
+from coterie.node import Node, NodeConfig
+from coterie.ports.wire import Failure
+from coterie.security.exports import ExportBlock, _Guard
+from coterie.security.pki.authority import Authority
+
+PARTNER = Role("partner")
+
+
+class Billing:
+    @allow(PARTNER)
+    async def who(self) -> Principal:
+        return principal()
+
+    @allow(PARTNER)
+    async def invoices(self) -> AsyncIterator[str]:
+        yield str(principal())
+
+    @allow(PARTNER)
+    async def crash(self) -> None:
+        raise KeyError("internals")
+
+    async def refund(self) -> None: ...
+
+
+class Public:
+    async def hello(self) -> None: ...
+
+
+def billing(version: Any = "1.2") -> App:
+    app = App("billing")
+    app.grant(PARTNER, to=["app:web", "app:portal"])
+    app.grant(Role("front", "coterie:tenants"), to=["app:portal"])
+    app.service(export=version)(Billing)
+    app.service(allow=ANYONE)(Public)
+    return app
+
+
+class Company:
+    """One CA. Each app has an engine of its own."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.stack = folder, AsyncExitStack()
+        self.authority = Authority.create(time.time(), SystemEntropy())
+
+    def config(self, app: str) -> NodeConfig:
+        self.authority.issue_files(self.folder / app, app, "one", time.time(), SystemEntropy())
+        return NodeConfig(engine="memory:", http="off", certificates=str(self.folder / app), tls_peers="*")
+
+    async def serve(self, app: App, config: NodeConfig | None = None) -> Node:
+        node = Node(app, config or self.config(app.name))
+        await asyncio.create_task(node.start())
+        self.stack.push_async_callback(node.close)
+        return node
+
+
+@pytest.fixture
+async def company(tmp_path: Path) -> AsyncIterator[Company]:
+    made = Company(tmp_path)
+    async with made.stack:
+        yield made
+
+
+async def test_a_caller_is_its_app_whoever_it_claims_to_be(company: Company) -> None:
+    at = (await company.serve(billing())).runtime.address
+    for name, tenant in (("web", ""), ("portal", "acme")):
+        app = App(name)
+        client = app.client(Billing, app="billing", version="1.0", at=at)
+        async with app.connect(config=company.config(name)):
+            assert await client.who() == Principal("app", name)
+            assert [each async for each in client.invoices()] == [f"app:{name}"]
+            with acting_as(Principal("user", "root", "acme", roles=("admin",))):
+                assert await client.who() == Principal("app", name, tenant)
+            with pytest.raises(RemoteError) as raised:
+                await client.crash()
+            assert "internals" not in f"{raised.value} {raised.value.remote_traceback}"
+
+
+async def test_nothing_else_is_reachable(company: Company) -> None:
+    node, web = (await company.serve(billing())).runtime, App("web")
+    gossip: list[bytes] = []
+    node.on_datagram = lambda body, _: gossip.append(body)
+    client = web.client(Billing, app="billing", version="1.2", at=node.address)
+    public = web.client(Public, app="billing", version="1.2", at=node.address)
+    async with web.connect(config=company.config("web")) as connection:
+        with pytest.raises(PermissionDenied):
+            await client.refund()
+        with pytest.raises(NotFound, match="does not export"):
+            await public.hello()
+        channel = connection.runtime.channels[node.address]
+        for target in ("_node.ping", "Billing.refund", "web>billing@1.2/_node.ping"):
+            channel.datagram(b"all others are dead")
+            with pytest.raises(Failure, match="export"):
+                await channel.request(target, b"\x90", timeout_s=60)
+    assert not gossip
+    async with web.connect(config=company.config("blog")):
+        with pytest.raises(PermissionDenied, match="app:blog"):
+            await client.who()
+
+
+async def test_an_app_cannot_pose_as_the_provider(company: Company) -> None:
+    impostor, web = await company.serve(billing(), company.config("blog")), App("web")
+    client = web.client(Billing, app="billing", version="1.2", at=impostor.runtime.address)
+    async with web.connect(config=company.config("web")):
+        with pytest.raises(CoterieError, match="answers at the address of"):
+            await client.who()
+
+
+async def test_calls_find_the_nodes_with_their_version(company: Company) -> None:
+    shared, web = NodeConfig(engine=f"sqlite:///{company.folder}/all.db", http="off", lease_s=60), App("web")
+    old, new = [await company.serve(billing(each), shared) for each in ("1.2", ("1.10", "2.0"))]
+    clients = {each: web.client(Billing, app="billing", version=each) for each in ("1.3", "2.0", "2.1")}
+    web.service(Billing)  # A service of its own with the same name must not get these calls.
+    node = Node(web, shared)
+    await node.start()
+    company.stack.push_async_callback(node.close)
+    for version in ("1.3", "2.0") * 5:
+        assert await clients[version].who() == Principal("app", "web")
+    with pytest.raises(NotFound, match=r"not 2\.1"):
+        await clients["2.1"].who()
+    assert [each.runtime.status()["services"]["calls"] for each in (old, new)] == [0, 10]
+
+
+def test_mistakes_in_contracts() -> None:
+    assert not compare(billing(), billing(("1.3", "2.0")))
+    assert [each.what for each in compare(billing(), billing("2.0"))] == ["the export Billing 1.2"]
+    with pytest.raises(InvalidConfiguration, match="such as"):
+        billing(1.2)
+    with pytest.raises(InvalidConfiguration, match="such as"):
+        App("web").client(Billing, app="billing")
+    with pytest.raises(InvalidConfiguration, match="no rule"):
+        App("web").service(export="1.0")(Public)
+
+
+@pytest.mark.parametrize(
+    ("test", "function", "old", "new"),
+    [
+        (test_a_caller_is_its_app_whoever_it_claims_to_be, _Guard._admit, ", principal=who", ""),
+        (test_a_caller_is_its_app_whoever_it_claims_to_be, _Guard._for_tenant, "FOR_TENANTS)", "'') or 1"),
+        (test_nothing_else_is_reachable, _Guard._admit, "if certified else", "if False else"),
+        (test_nothing_else_is_reachable, _Guard._admit, "self._permissions.check", ""),
+        (test_nothing_else_is_reachable, _Guard._admit, "self._is_member(request.identity)", "True"),
+        (test_nothing_else_is_reachable, _Guard.handlers, "self._is_member", "bool"),
+        (test_an_app_cannot_pose_as_the_provider, ExportBlock._expected_at, "address in each", "False"),
+    ],
+)
+async def test_a_broken_defence_is_noticed(
+    test: Any, function: Any, old: str, new: str, company: Company
+) -> None:
+    with fails_with_mutant(function, old, new):
+        await test(company)

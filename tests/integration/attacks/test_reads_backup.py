@@ -1,0 +1,216 @@
+"""An attacker has the engine's files. Also: how keys are rotated, so that a leaked one becomes useless."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from guarded_shop import fails_with_mutant
+
+from coterie import App, EncryptionKeys, Retry, StrongMap, Topic, Transaction, as_tenant, step
+from coterie.app.compatibility import compare
+from coterie.cli import main
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
+from coterie.ports.log import Record
+from coterie.ports.store import Commit, Put
+from coterie.security.rekey import _Rekeying, rekey
+from coterie.testing import Cluster
+
+OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
+
+
+class Clinic:
+    """An app whose keys are in a file."""
+
+    def __init__(self, folder: Path) -> None:
+        self.file, self.url = folder / "keys", f"sqlite:///{folder}/clinic.db"
+        self.file.write_text(OLD)
+        self.app = App("clinic")
+        self.secret = self.app.secret("keys", file=self.file, refresh_s=3600)
+        self.keys = EncryptionKeys(self.secret)
+        self.notes = self.app.map("notes", str, encrypt=self.keys)
+        self.visits = self.app.topic("visits", str, partitions=1, encrypt=self.keys)
+
+    def use(self, *lines: str) -> None:
+        self.file.write_text("\n".join(lines))
+        self.secret.reload()
+
+    def stolen(self) -> bytes:
+        return b"".join(each.read_bytes() for each in self.file.parent.glob("clinic.db*") if each.is_file())
+
+
+@pytest.fixture
+def clinic(tmp_path: Path) -> Clinic:
+    return Clinic(tmp_path)
+
+
+async def test_the_files_show_keys_but_no_values(clinic: Clinic) -> None:
+    app, notes, visits = clinic.app, clinic.notes, clinic.visits
+
+    @app.transactional
+    async def admit(txn: Transaction, illness: str) -> None:
+        txn.put(notes, "bob", illness)
+        assert await txn.get(notes, "bob") == (await txn.scan(notes, "bob"))[0].value == illness
+        txn.publish(visits, illness)
+
+    @visits.subscribe(group="filing", retry=Retry(attempts=1), start="earliest")
+    async def file(illness: str) -> None:
+        await notes.update("cid", lambda _: illness)  # Its result also goes into the handler's journal.
+        raise ValueError
+
+    @app.workflow(encrypt=clinic.keys)
+    async def treat(illness: str) -> str:
+        await step(admit, illness)
+        return illness
+
+    async with Cluster(app, nodes=1, engine=clinic.url, lease_s=60):
+        await notes.put("lovelace", "measles")
+        await visits.publish("measles", after_s=3600)
+        assert await treat("measles") == "measles"
+        async for letter in visits.dead_letters.read(start="earliest"):
+            assert letter.value == "measles"
+            break
+        assert [item.value async for item in notes.scan()] == ["measles"] * 3
+        stolen = clinic.stolen()
+    assert [word.encode() in stolen for word in ("lovelace", "measles", OLD)] == [True, False, False]
+
+
+async def test_a_value_cannot_be_moved_or_changed(clinic: Clinic) -> None:
+    async with clinic.app.connect("memory:") as connection:
+        store = connection.runtime.ports.store
+        await clinic.notes.put("ada", "measles")
+        (entry,) = (await store.scan("clinic/map/")).entries
+        await store.commit(Commit((Put(f"{entry.key}m", entry.value), Put(entry.key, entry.value[:-1]))))
+        for key in ("adam", "ada"):
+            with pytest.raises(CorruptData, match="wrong place"):
+                await clinic.notes.get(key)
+        assert [(each.state, each.values) for each in await rekey(connection.runtime)] == [("unreadable", 2)]
+        with pytest.raises(InvalidArgument, match="wrong place"):
+            clinic.visits.decode(Record(clinic.visits.outgoing("measles", "ada").value, "eve"))
+
+
+async def test_rekey_loses_no_write(clinic: Clinic) -> None:
+    notes = clinic.notes
+    async with clinic.app.connect("memory:") as connection:
+        for number in range(250):
+            await notes.put(f"{number:03}", "before")
+        clinic.use(NEW, OLD)
+        rekeying = asyncio.create_task(rekey(connection.runtime))
+        await asyncio.sleep(0)  # It has now read its first page.
+        await notes.put("000", "meanwhile")
+        await notes.delete("001")
+        await rekeying
+        clinic.use(NEW)
+        assert [item.value async for item in notes.scan()] == ["meanwhile"] + ["before"] * 248
+
+
+async def test_rekey_reports_what_it_cannot_rewrite(clinic: Clinic) -> None:
+    @clinic.app.workflow(encrypt=clinic.keys)
+    async def treat(illness: str) -> None: ...
+
+    async with clinic.app.connect("memory:") as connection:
+        await treat.start("measles")
+        await clinic.visits.publish("measles")
+        await clinic.visits.publish("measles", after_s=3600)
+        assert not await rekey(connection.runtime)
+        clinic.use(NEW, OLD)
+        found = {each.place: (each.state, each.values) for each in await rekey(connection.runtime)}
+    assert found == dict.fromkeys(("topic visits", "topic records", "workflow records"), ("remaining", 1))
+
+
+async def test_a_missing_key_loses_nothing(clinic: Clinic, caplog: pytest.LogCaptureFixture) -> None:
+    handled: asyncio.Queue[str] = asyncio.Queue()
+
+    @clinic.visits.subscribe(group="filing", retry=Retry(attempts=1), start="earliest")
+    async def file(illness: str) -> None:
+        handled.put_nowait(illness)
+
+    async with clinic.app.connect(clinic.url):
+        await clinic.notes.put("ada", "measles")
+        await clinic.visits.publish("measles")
+    clinic.use(NEW)
+    async with Cluster(clinic.app, nodes=1, engine=clinic.url, lease_s=60):
+        while "does not have" not in caplog.text:
+            await asyncio.sleep(0.01)
+        assert "visits-dead" not in caplog.text
+        with pytest.raises(CorruptData, match="does not have"):
+            await anext(clinic.notes.scan())
+        clinic.use(NEW, OLD)
+        assert await handled.get() == "measles"
+
+
+async def test_a_tenant_s_data_goes_with_its_key(clinic: Clinic) -> None:
+    files = clinic.app.map("files", str, encrypt=clinic.keys, per_tenant=True)
+    async with clinic.app.connect("memory:") as connection:
+        for tenant in ("acme", "globex"):
+            with as_tenant(tenant):
+                await files.put("a", tenant)
+        clinic.use(f"tenant:acme {OWN}", OLD)
+        assert [each.values for each in await rekey(connection.runtime)] == [1]
+        clinic.use(OLD)
+        with as_tenant("globex"):
+            assert await files.get("a") == "globex"
+        with as_tenant("acme"), pytest.raises(CorruptData):
+            await files.get("a")
+
+
+async def test_encryption_is_turned_on_and_off_in_two_steps(clinic: Clinic) -> None:
+    apps = off, between, on = [App("clinic") for _ in range(3)]
+    for app, keys in zip(apps, (None, EncryptionKeys(OLD, decrypt_only=True), clinic.keys), strict=True):
+        app.map("notes", str, encrypt=keys)
+    assert [str(each.verdict) for each in (*compare(off, on), *compare(on, off))] == ["two steps"] * 2
+    for writer, reader in ((off, between), (between, on), (on, between), (between, off)):
+        assert not compare(writer, reader)
+        async with writer.connect(clinic.url) as connection:
+            await writer.maps["notes"].put(str(apps.index(writer)), "measles")
+            await rekey(connection.runtime)
+        async with reader.connect(clinic.url):
+            assert {item.value async for item in reader.maps["notes"].scan()} == {"measles"}
+
+
+def test_what_would_store_plaintext_is_refused(clinic: Clinic) -> None:
+    with pytest.raises(InvalidConfiguration, match="neither encrypted"):
+        clinic.app.view(clinic.visits, into=clinic.app.map("last", str), fold=max, initial="", key=str)
+
+
+def test_the_command(
+    clinic: Clinic, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(line: str) -> tuple[object, str]:
+        try:
+            main([*line.split(), "--engine", clinic.url])
+        except SystemExit as ended:
+            return ended.code or 0, capsys.readouterr().out
+        return 0, capsys.readouterr().out
+
+    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: clinic.app)
+    clinic.app.map("ages", int, encrypt=clinic.keys, per_tenant=True)
+    assert run("map put clinic ages ada 36")[0] == 1
+    assert run("map put clinic ages ada 36 --tenant acme")[0] == 0
+    clinic.use(NEW, OLD)
+    code, out = run("rekey clinic --dry-run --json")
+    assert (code, json.loads(out)[0]["state"]) == (1, "remaining")
+    code, out = run("rekey clinic")
+    assert (code, "rewritten" in out) == (0, True)
+    clinic.use(NEW)
+    assert run("map get clinic ages ada --tenant acme") == (0, "36\n")
+
+
+@pytest.mark.parametrize(
+    ("test", "function", "old", "new"),
+    [
+        (test_the_files_show_keys_but_no_values, StrongMap.put, "if self._guarded", "if False"),
+        (test_the_files_show_keys_but_no_values, StrongMap.encode, "if self._guarded", "if False"),
+        (test_the_files_show_keys_but_no_values, Topic.outgoing, "self.encrypt is not None", "False"),
+        (test_rekey_loses_no_write, _Rekeying._rewrite, "(unchanged,)", "()"),
+        (test_a_missing_key_loses_nothing, Topic._decrypted, "raise Unavailable", "raise InvalidArgument"),
+    ],
+)
+async def test_a_broken_defence_is_noticed(
+    test: Any, function: Any, old: str, new: str, *, clinic: Clinic, caplog: pytest.LogCaptureFixture
+) -> None:
+    with fails_with_mutant(function, old, new):
+        await test(*(clinic, caplog)[: test.__code__.co_argcount])
