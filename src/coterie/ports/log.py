@@ -122,8 +122,11 @@ class Log(Protocol):
         """
         ...
 
-    async def wait(self, topic: str, partition: int, offset: int) -> None:
-        """Return when there is a record at `offset` or after it. There is no timeout."""
+    async def wait(self, topic: str, partition: int, offset: int) -> Segment | None:
+        """Return when there is a record at `offset` or after it. There is no timeout.
+
+        If the server has pushed the records from `offset` on, this may return them, which saves a `read`.
+        """
         ...
 
     async def bounds(self, topic: str, partition: int) -> Bounds:

@@ -79,10 +79,17 @@ class Fetcher:
             self._fetched()
             if len(segment.records) < limit:
                 self._safe_until = began + _MIN_RETENTION_S
-                await self._log.wait(*self._where, progress.position)
+                await self._wait()
             else:
                 self._safe_until = 0.0
                 await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
+
+    async def _wait(self) -> None:
+        """Take the events that the engine pushes. Return when there are others, which have to be read."""
+        progress = self._progress
+        while (pushed := await self._log.wait(*self._where, progress.position)) and self._has_room(1):
+            progress.advance(pushed)
+            self._fetched()
 
     async def resume(self) -> NoReturn:
         """Read the events of parked keys again when they are no longer stuck, until cancelled."""

@@ -1,12 +1,14 @@
-"""A trim holds for every client as soon as it has returned, whatever that client has heard of it."""
+"""Trims hold for every client at once, and pushed records equal those that are read."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 from nats_kit import open_nats
 
+from coterie.engines.nats.notifications import Feed
 from coterie.errors import Unavailable
 from coterie.testing import lab
 from coterie.testing.conformance.log.fixture import TOPIC, append, everything, values
@@ -70,3 +72,59 @@ async def test_a_trim_that_was_cut_off_is_finished_by_the_next() -> None:
         (stream,) = other.log._streams.values()
         assert (await stream.state())["messages"] == 1
         assert await everything(other.log) == whole[2:]
+
+
+async def waiting_at_the_end(log: Any) -> tuple[int, asyncio.Task[Any]]:
+    """Return the end of the partition, and a `wait` for it that has had time to subscribe."""
+    end = (await log.bounds(TOPIC, 0)).next
+    waiting = asyncio.create_task(log.wait(TOPIC, 0, end))
+    await asyncio.sleep(0.1)
+    return end, waiting
+
+
+async def expect_a_push(reader: Any, writer: Any) -> None:
+    """Append until `wait` returns the records. It need not, if they arrive while it polls."""
+    for _ in range(50):
+        end, waiting = await waiting_at_the_end(reader.log)
+        await append(writer.log, b"a", b"b")
+        if (pushed := await waiting) is not None:
+            assert pushed == await reader.log.read(TOPIC, 0, end)
+            return
+    pytest.fail("the server pushes nothing")
+
+
+@pytest.mark.parametrize("members", [1, 3])
+async def test_records_are_pushed_on_an_older_stream_and_after_a_reconnection(members: int) -> None:
+    async with (
+        lab.start("nats", members=members) as cluster,
+        open_nats(cluster.url) as one,
+        open_nats(cluster.url) as other,
+    ):
+        await one.log.create(TOPIC, 1)
+        name = (await one.log._open(TOPIC, 0)).name
+        config = (await one.jetstream.api(f"STREAM.INFO.{name}"))["config"]
+        del config["republish"]
+        await one.jetstream.api(f"STREAM.UPDATE.{name}", config)
+        await expect_a_push(one, other)
+        keeps_the_feed = asyncio.create_task(one.log.wait(TOPIC, 0, 10**9))
+        await one.jetstream.client.close()  # The engine replaces it.
+        await expect_a_push(one, other)
+        keeps_the_feed.cancel()
+
+
+async def test_a_lost_push_skips_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    receive = Feed.receive
+
+    async def lossy(feed: Feed, message: Any) -> None:
+        if b"lost" not in message.data:
+            await receive(feed, message)
+
+    monkeypatch.setattr(Feed, "receive", lossy)
+    async with lab.start("nats") as cluster, open_nats(cluster.url) as one:
+        await one.log.create(TOPIC, 1)
+        for appended in ([b"lost"], [b"lost", b"pushed"]):
+            await expect_a_push(one, one)
+            _, waiting = await waiting_at_the_end(one.log)
+            for value in appended:
+                await append(one.log, value)
+            assert await asyncio.wait_for(waiting, 30) is None

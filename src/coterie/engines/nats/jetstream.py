@@ -22,7 +22,7 @@ from nats.errors import Error as NatsError
 from ...errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
 from .connection import PAUSE_S, Connection, NoAnswer
 
-__all__ = ["NOT_FOUND", "WRONG_LAST", "Answer", "ApiError", "JetStream", "StoredMessage"]
+__all__ = ["NOT_FOUND", "WRONG_LAST", "Answer", "ApiError", "JetStream", "StoredMessage", "stored_message"]
 
 _log = logging.getLogger("coterie.nats")
 _parse = msgspec.json.Decoder().decode
@@ -199,7 +199,7 @@ class JetStream(Connection):
             if headers.get("Nats-Last-Sequence", before) != before:
                 ended.set_result({"Status": "503"})  # A message was lost on its way.
             elif "Nats-Sequence" in headers:
-                stored = _stored(headers, message.data)
+                stored = stored_message(headers, message.data)
                 if "next_by_subj" in request:
                     given = {name: text for name, text in headers.items() if not name.startswith("Nats-")}
                     stored = replace(stored, given=given)
@@ -290,7 +290,8 @@ class JetStream(Connection):
         return Unavailable(f"{self.server_name} refuses this: {error}", outcome=Outcome.NOT_APPLIED)
 
 
-def _stored(headers: Mapping[str, str], data: bytes) -> StoredMessage:
+def stored_message(headers: Mapping[str, str], data: bytes) -> StoredMessage:
+    """Return a message that a server has sent for a direct read, or has republished."""
     return StoredMessage(
         int(headers["Nats-Sequence"]), headers["Nats-Subject"], data, headers["Nats-Time-Stamp"]
     )

@@ -27,7 +27,7 @@ from ...ports.log import (
 )
 from ...ports.store import ABSENT, Check, Commit, Put
 from .jetstream import ApiError
-from .notifications import Notifications
+from .notifications import Notifications, republish
 from .partition import SPAN, PartitionStream
 
 if TYPE_CHECKING:
@@ -102,9 +102,7 @@ class NatsLog:
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         validate_records(records, self._guarantees)
         stream = await self._open(topic, partition)
-        offset = await stream.append(records)
-        self._notifications.publish_soon(stream.name, offset)
-        return offset
+        return await stream.append(records)
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         validate_limit(limit)
@@ -134,23 +132,23 @@ class NatsLog:
         segment = await stream.read(offset, limit)
         return segment, 0 if len(segment.records) <= 1 < limit else (await self._trimmed(stream.name))[0]
 
-    async def wait(self, topic: str, partition: int, offset: int) -> None:
+    async def wait(self, topic: str, partition: int, offset: int) -> Segment | None:
         offset = clamp_offset(offset)
-        first = await self._open(topic, partition)
-        async with self._notifications.waiter(first.name) as waiter:
-            while True:
-                stream = await self._open(topic, partition)
-                if stream is not first:
-                    raise NotFound(f"the topic {topic!r} was deleted and created again")
-                waiter.reset()
-                try:
-                    if await stream.reaches(offset):
-                        return
-                except ApiError as error:
-                    await self._check_deleted(error, topic)
-                    continue
-                if await waiter.wait_for(offset):
-                    return
+        stream = await self._open(topic, partition)
+        while True:
+            try:
+                feed = await self._notifications.feed(stream.name)
+                with feed.next_message() as pushed:
+                    at_end = feed.newest is not None and offset == (feed.newest + 1) * SPAN
+                    if not at_end and await stream.reaches(offset):
+                        return None
+                    message = await pushed
+                if message is not None and message.sequence * SPAN == offset:
+                    return stream.segment_of(message)
+            except ApiError as error:
+                await self._check_deleted(error, topic)
+            if await self._open(topic, partition) is not stream:
+                raise NotFound(f"the topic {topic!r} was deleted and created again")
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         while True:
@@ -202,7 +200,7 @@ class NatsLog:
 
     async def close(self) -> None:
         self._closed = True
-        await self._notifications.close()
+        self._notifications.close()
         for stream in list(self._streams.values()):
             await stream.close()
         self._streams.clear()
@@ -261,7 +259,9 @@ class NatsLog:
 
     async def _create_stream(self, uid: str, partition: int) -> None:
         name = self._stream_name(uid, partition)
-        await self._jetstream.ensure_stream(name, [f"{name}.records"], self._engine.replicas)
+        await self._jetstream.ensure_stream(
+            name, [f"{name}.records"], self._engine.replicas, **republish(name)
+        )
 
     async def _delete_streams(self, uid: str, partitions: int) -> None:
         names = [self._stream_name(uid, partition) for partition in range(partitions)]
@@ -272,7 +272,7 @@ class NatsLog:
             except ApiError as error:
                 if not error.not_found:
                     raise self._jetstream.refusal(error) from error
-            await self._notifications.publish(name, None)
+            await self._notifications.deleted(name)
         await self._commit(Commit((), tuple(_TRIMS + name for name in names)))
 
     async def _check_deleted(self, error: ApiError, topic: str) -> None:

@@ -1,100 +1,120 @@
-"""Notifications of appends, for callers that wait for records.
+"""Pushes new messages to the callers that wait for records.
 
-They go over core NATS, which may lose them: so a caller also reads the end of its partition now and then.
+The server republishes each message after it has stored it. That goes over core NATS, which may lose messages.
+So a caller accepts only the very next sequence, and also reads the end of its partition now and then.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 
 from nats.aio.msg import Msg
+from nats.aio.subscription import Subscription
 from nats.errors import Error as NatsError
 
-from ...background import cancel_and_wait
-from .jetstream import JetStream
+from .jetstream import JetStream, StoredMessage, stored_message
 
-__all__ = ["Notifications", "Waiter"]
+__all__ = ["Feed", "Notifications", "republish"]
 
 _POLL_S = 0.5
 
 
+def _subject(stream: str) -> str:
+    return f"{stream}-news"
+
+
+def republish(stream: str) -> dict[str, object]:
+    """Return the setting that makes a stream push its messages."""
+    return {"republish": {"src": f"{stream}.records", "dest": _subject(stream)}}
+
+
+class Feed:
+    """The messages that one stream pushes. It keeps none of them."""
+
+    def __init__(self) -> None:
+        self.newest: int | None = None
+        """The sequence of the last message, or None if it is time to ask the server."""
+        self.waiters: set[asyncio.Future[StoredMessage | None]] = set()
+
+    @contextmanager
+    def next_message(self) -> Iterator[asyncio.Future[StoredMessage | None]]:
+        """Yield a future of the next message. Its result is None if it is time to ask the server."""
+        future: asyncio.Future[StoredMessage | None] = asyncio.get_running_loop().create_future()
+        self.waiters.add(future)
+        try:
+            yield future
+        finally:
+            self.waiters.remove(future)
+
+    async def receive(self, message: Msg) -> None:
+        """Take a republished message, or the notice that the stream was deleted."""
+        self.wake(stored_message(message.headers, message.data) if message.headers else None)
+
+    def wake(self, message: StoredMessage | None = None) -> None:
+        """Pass a message to all waiters, or let them ask the server."""
+        self.newest = None if message is None else message.sequence
+        for future in self.waiters:
+            if not future.done():
+                future.set_result(message)
+
+
 class Notifications:
-    """Publishes the appends of this client, and receives those of all."""
+    """Subscribes to the streams that callers wait for."""
 
     def __init__(self, jetstream: JetStream) -> None:
         self._jetstream = jetstream
-        self._waiters: set[Waiter] = set()
-        self._unsent: dict[str, int] = {}
-        self._sender: asyncio.Task[None] | None = None
+        self._feeds: dict[str, Feed] = {}
+        self._configured: set[str] = set()
 
-    def publish_soon(self, stream: str, offset: int) -> None:
-        """Publish that the record at `offset` can be read; of several that wait to be sent only the last."""
-        self._unsent[stream] = max(offset, self._unsent.get(stream, offset))
-        if self._sender is None or self._sender.done():
-            self._sender = self._jetstream.background.run("the notifications of appends", self._send)
+    async def feed(self, stream: str) -> Feed:
+        """Return the feed of a stream. Wait on it at once: it ends when it has no waiters."""
+        if stream not in self._configured:
+            await self._configure(stream)
+        if stream not in self._feeds:
+            feed, subscription = Feed(), None
+            with suppress(NatsError, OSError):  # Without a connection, the waiters poll.
+                subscription = await self._jetstream.client.subscribe(_subject(stream), cb=feed.receive)
+            self._feeds.setdefault(stream, feed)
+            self._jetstream.background.run(
+                f"polling {stream}", partial(self._poll, stream, feed, subscription)
+            )
+        return self._feeds[stream]
 
-    async def _send(self) -> None:
-        while self._unsent:
-            stream, offset = self._unsent.popitem()
-            await self.publish(stream, offset)
+    async def _configure(self, stream: str) -> None:
+        """Turn republishing on if an earlier version has created the stream."""
+        config = (await self._jetstream.api(f"STREAM.INFO.{stream}"))["config"]
+        if "republish" not in config:
+            await self._jetstream.api(f"STREAM.UPDATE.{stream}", config | republish(stream))
+        self._configured.add(stream)
 
-    async def publish(self, stream: str, offset: int | None) -> None:
-        """Publish that the record at `offset` can be read, or with None that the stream is deleted."""
+    async def _poll(self, stream: str, feed: Feed, subscription: Subscription | None) -> None:
+        """Wake the waiters at intervals, and unsubscribe when there are none or the client was replaced."""
+        client = self._jetstream.client
+        try:
+            await asyncio.sleep(_POLL_S)
+            while feed.waiters and subscription is not None and client is self._jetstream.client:
+                feed.wake()
+                await asyncio.sleep(_POLL_S)
+        finally:
+            if self._feeds.get(stream) is feed:
+                del self._feeds[stream]
+            feed.wake()
+        if subscription is not None:
+            with suppress(NatsError, OSError):
+                await subscription.unsubscribe()
+
+    async def deleted(self, stream: str) -> None:
+        """Tell the waiters of all clients that a stream was deleted."""
+        self._configured.discard(stream)
         client = self._jetstream.client
         with suppress(NatsError, OSError):
             if client.is_connected:
-                await client.publish(f"{stream}-news", b"" if offset is None else b"%d" % offset)
+                await client.publish(_subject(stream), b"")
 
-    @asynccontextmanager
-    async def waiter(self, stream: str) -> AsyncIterator[Waiter]:
-        """Receive the notifications of a stream."""
-        waiter = Waiter()
-        subscription = None
-        with suppress(NatsError, OSError):  # Without a connection the waiter polls.
-            subscription = await self._jetstream.client.subscribe(f"{stream}-news", cb=waiter.receive)
-        self._waiters.add(waiter)
-        try:
-            yield waiter
-        finally:
-            self._waiters.discard(waiter)
-            if subscription is not None:
-                with suppress(NatsError, OSError):
-                    await subscription.unsubscribe()
-
-    async def close(self) -> None:
+    def close(self) -> None:
         """Wake all waiters."""
-        for waiter in self._waiters:
-            waiter.wake()
-        if self._sender is not None:
-            await cancel_and_wait([self._sender])
-
-
-class Waiter:
-    """A caller that waits for a record of one stream."""
-
-    def __init__(self) -> None:
-        self._newest = -1
-        self._woken = asyncio.Event()
-
-    async def receive(self, message: Msg) -> None:
-        """Take a notification."""
-        if message.data.isdigit():
-            self._newest = max(self._newest, int(message.data))
-        self.wake()
-
-    def wake(self) -> None:
-        """Let the caller read the end of the stream now."""
-        self._woken.set()
-
-    def reset(self) -> None:
-        """Begin to wait for the next notification."""
-        self._woken.clear()
-
-    async def wait_for(self, offset: int) -> bool:
-        """Return True if a record at or beyond `offset` can be read, and False when it is time to look."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_POLL_S):
-                await self._woken.wait()
-        return self._newest >= offset
+        for feed in self._feeds.values():
+            feed.wake()

@@ -141,6 +141,11 @@ class PartitionStream:
         # Past the unused offsets of the last message, so that a reader at the end has no lag.
         return Segment(tuple(records), following * SPAN if records else start)
 
+    def segment_of(self, message: StoredMessage) -> Segment:
+        """Return the records of a message that the server has pushed."""
+        self._newest = max(self._newest, message.sequence)
+        return Segment(tuple(_records(message, 0)), (message.sequence + 1) * SPAN)
+
     async def _messages(self, sequence: int, count: int, last: int | None) -> list[StoredMessage]:
         """Return messages from `sequence` on without a gap. What a replica lacks is read from the leader.
 

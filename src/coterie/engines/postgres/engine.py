@@ -80,7 +80,6 @@ class PostgresEngine:
             entropy,
             pack=self._pack_appends,
             unpack=unpack_appends,
-            applied=self.poller.appended,
         )
         self._ending: asyncio.Task[None] | None = None
 

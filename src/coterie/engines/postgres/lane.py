@@ -33,7 +33,7 @@ class Lane(Generic[O]):
     """Sends batches of operations, one after the other. Each is applied exactly once.
 
     `pack` returns the statement for a batch, and its values after the session and the batch's number.
-    `unpack` returns the result of each operation from the answer. `applied` is called after each batch.
+    `unpack` returns the result of each operation from the answer.
     """
 
     def __init__(
@@ -44,7 +44,6 @@ class Lane(Generic[O]):
         *,
         pack: Callable[[Sequence[O]], tuple[str, tuple[Any, ...]]],
         unpack: Callable[[Sequence[O], Answer], Sequence[int | Exception]],
-        applied: Callable[[], None] = lambda: None,
     ) -> None:
         self._connection = connection
         self._config = config
@@ -52,7 +51,6 @@ class Lane(Generic[O]):
         self._loop = asyncio.get_running_loop()
         self._pack = pack
         self._unpack = unpack
-        self._applied = applied
         self._batcher: Batcher[O, int] = Batcher(self._send, config, max_batch=config.max_batch)
         self._session = ""
         self._number = 0
@@ -74,7 +72,6 @@ class Lane(Generic[O]):
         # number in the same session, which keeps this one from being applied after it.
         answer = await self._answer(*self._pack(operations), deadline)
         self.batches += 1
-        self._applied()
         return self._unpack(operations, answer)
 
     async def _answer(self, statement: str, values: tuple[Any, ...], deadline: float) -> Answer:

@@ -177,7 +177,9 @@ class PostgresLog:
         size = sum(map(len, encoded))
         if size > _MAX_APPEND_BYTES:
             raise TooLarge(f"{size} bytes in one append; the limit is {_MAX_APPEND_BYTES}")
-        return await self._engine.appends.ask(Append(topic, partition, encoded), size)
+        offset = await self._engine.appends.ask(Append(topic, partition, encoded), size)
+        self._engine.poller.appended((topic, partition), offset)
+        return offset
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         validate_limit(limit)
@@ -239,7 +241,7 @@ class PostgresLog:
         self._check()
         self._validate_place(topic, 0)
         await self._engine.query("SELECT @.delete_topic($1)", topic, idempotent=False)
-        self._engine.poller.appended()
+        self._engine.poller.wake()
 
     async def close(self) -> None:
         if not self._closed.done():

@@ -73,6 +73,9 @@ class Poller:
         self.busy: Callable[[], object] = lambda: False
         """Returns whether there are watches."""
         self._readers: dict[Place, list[_Reader]] = {}
+        self._appended: dict[Place, int] = {}
+        """The offset of this client's last append to each partition."""
+        self._idle = True
         self._woken = asyncio.Event()
         self._background = Background(entropy.random)
 
@@ -80,10 +83,12 @@ class Poller:
         """Begin to poll."""
         self._background.run("the poller of PostgreSQL", self._run)
 
-    def appended(self) -> None:
-        """Poll soon if anybody waits for records: there are new ones."""
-        if self._readers:
-            self._woken.set()
+    def appended(self, place: Place, offset: int) -> None:
+        """Wake the readers of a record that this client has appended. They need no poll."""
+        self._appended[place] = offset
+        for reader in self._readers.get(place, ()):
+            if reader.offset <= offset and not reader.future.done():
+                reader.future.set_result(None)
 
     def wake(self) -> None:
         """Poll soon."""
@@ -93,7 +98,8 @@ class Poller:
         """Return when the partition `place` has a record at or beyond `offset`. `topic` is the topic's id."""
         reader = _Reader(topic, offset, self._loop.create_future())
         self._readers.setdefault(place, []).append(reader)
-        self._woken.set()
+        if self._idle or self._appended.get(place, -1) >= offset:
+            self._woken.set()
         try:
             await reader.future
         finally:
@@ -119,6 +125,7 @@ class Poller:
         while True:
             began = self._loop.time()
             busy = bool(self._readers or self.busy())
+            self._idle = not busy
             try:
                 deadline = began + self._config.operation_timeout_s
                 due: list[int] = []

@@ -29,10 +29,13 @@ from .schema import OpenFile, foreign
 
 __all__ = ["SqliteLog"]
 
-_BOUNDS = "SELECT first, next FROM bounds WHERE topic = ? AND partition = ?"
+_BOUNDS = (
+    "SELECT id, partitions, first, next FROM topics"
+    " LEFT JOIN bounds ON topic = id AND partition = ? WHERE name = ?"
+)
 _READ = (
-    "SELECT offset, time, record FROM records"
-    " WHERE topic = ? AND partition = ? AND offset >= ? ORDER BY offset LIMIT ?"
+    "SELECT offset, time, record FROM records WHERE topic = (SELECT id FROM topics WHERE name = ?)"
+    " AND partition = ? AND offset >= ? ORDER BY offset LIMIT ?"
 )
 _decode = msgspec.msgpack.Decoder(Record).decode
 _MAX_APPEND_BYTES = 128 * 1024 * 1024
@@ -77,25 +80,28 @@ class SqliteLog:
         validate_limit(limit)
         self._check()
         offset = clamp_offset(offset)
-        rows = self._rows(_READ, (*self._place(topic, partition), offset, limit))
-        records = tuple(Stored(at, _decode(blob), time) for at, time, blob in rows)
+        validate_partition(topic, partition)
+        rows = self._rows(_READ, (topic, partition, offset, limit))
+        records = tuple([Stored(at, _decode(blob), time) for at, time, blob in rows])
         if len(records) == limit:
             await asyncio.sleep(0)  # Others have their turn before the next read.
         if records:
             return Segment(records, records[-1].offset + 1)
-        bounds = self._bounds(topic, partition)
+        _, bounds = self._bounds(topic, partition)
         return Segment((), max(offset, bounds.first))
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
-        id_, _ = self._place(topic, partition)
+        validate_partition(topic, partition)
+        expected = None
         while True:
             self._check()
-            if self._place(topic, partition)[0] != id_:
-                raise NotFound(f"the topic {topic!r} was deleted, and made anew")
             # Registered before the file is read, so that no record is missed that comes after that.
             append = self._member.notifier.readers.add((topic, partition))
             try:
-                bounds = self._bounds(topic, partition)
+                id_, bounds = self._bounds(topic, partition)
+                if expected not in {None, id_}:
+                    raise NotFound(f"the topic {topic!r} was deleted and created again")
+                expected = id_
                 if bounds.next > max(offset, bounds.first):
                     return
                 await append
@@ -104,7 +110,7 @@ class SqliteLog:
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         self._check()
-        return self._bounds(topic, partition)
+        return self._bounds(topic, partition)[1]
 
     async def trim(self, topic: str, partition: int, before: int) -> None:
         self._check()
@@ -131,17 +137,11 @@ class SqliteLog:
         except sqlite3.Error as error:
             raise foreign(error, self._path) from error
 
-    def _place(self, topic: str, partition: int) -> tuple[int, int]:
+    def _bounds(self, topic: str, partition: int) -> tuple[int, Bounds]:
+        """Return the id of the topic, and the bounds of its partition."""
         validate_partition(topic, partition)
-        rows = self._rows("SELECT id, partitions FROM topics WHERE name = ?", (topic,))
-        id_, partitions = rows[0] if rows else (0, 0)
+        rows = self._rows(_BOUNDS, (partition, topic))
+        id_, partitions, first, following = rows[0] if rows else (0, 0, 0, 0)
         if partition >= partitions:
             raise no_partition(topic, partition, partitions)
-        return id_, partition
-
-    def _bounds(self, topic: str, partition: int) -> Bounds:
-        rows = self._rows(_BOUNDS, self._place(topic, partition))
-        if not rows:
-            raise NotFound(f"the topic {topic!r} was deleted")
-        first, following = rows[0]
-        return Bounds(first, following)
+        return id_, Bounds(first, following)
