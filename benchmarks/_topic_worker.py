@@ -17,24 +17,26 @@ from contextlib import AsyncExitStack
 import msgspec
 
 from coterie import App, Transaction
+from coterie.context import CURRENT
 from coterie.node import Node, NodeConfig
 
 from ._harness import loop_factory
 from ._topic_load import KEYS, PARTITIONS, Load, Order, Publish, order
 from ._topic_peers import FOLDER, PEERS
 
-__all__ = ["ONCE", "OURS"]
+__all__ = ["AT_LEAST_ONCE", "ONCE", "OURS"]
 
 ONCE = "effects once"
-OURS = {"coterie": KEYS, ONCE: KEYS, "once, 16 keys": 16}
+AT_LEAST_ONCE = "same writes, no txn"
+OURS = {"coterie": KEYS, AT_LEAST_ONCE: KEYS, ONCE: KEYS, "once, 16 keys": 16}
 """The candidates of Coterie, and how many keys their events have."""
 _LAST = 16
 """A round ends when so many of its last events are committed."""
 
 
-async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
-    """Start a node with the default settings. With `once`, its handler counts events in a strong map."""
-    app = App(f"once-{load.keys}" if once else "bench")
+async def open_coterie(load: Load, store: str, name: str) -> Publish:
+    """Start a node with the default settings. All candidates but `coterie` count events in a strong map."""
+    app = App(f"bench-{list(OURS).index(name)}")
     orders = app.topic("orders", Order, key=lambda order: order.key, partitions=PARTITIONS)
     counts = app.map("counts", int)
 
@@ -44,6 +46,12 @@ async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
     async def count(event: Order, txn: Transaction) -> None:
         txn.put(counts, event.key, await txn.get(counts, event.key, 0) + 1)
         load.handled(event)
+
+    async def count_at_least_once(event: Order) -> None:
+        CURRENT.set(node.call)  # Otherwise Coterie would make even this write happen once, at a cost.
+        before = await counts.get(event.key, 0)
+        load.handled(event)  # Before the commit, as in `count`.
+        await counts.put(event.key, before + 1)
 
     async def committed(number: int) -> None:
         key, expected = order(number, load.keys).key, math.ceil(number / load.keys)
@@ -58,11 +66,11 @@ async def open_coterie(load: Load, store: str, *, once: bool) -> Publish:
             assert total < load.published, "an event was counted twice"
             await asyncio.sleep(0.005)
 
-    if once:
-        orders.subscribe(group="bench")(count)
-        load.settled, load.verified = settled, verified
-    else:
+    if name == "coterie":
         orders.subscribe(group="bench")(handle)
+    else:
+        orders.subscribe(group="bench")(count_at_least_once if name == AT_LEAST_ONCE else count)
+        load.settled, load.verified = settled, verified
     node = Node(app, NodeConfig(engine=store or load.url, log=load.url, http="off"))
     await node.start()
     load.stack.push_async_callback(node.close)
@@ -74,7 +82,7 @@ async def main(engine: str, name: str, url: str, store: str = "") -> None:
     async with AsyncExitStack() as stack:
         if name in OURS:
             load = Load(url, stack, OURS[name])
-            publish = await open_coterie(load, store, once=name != "coterie")
+            publish = await open_coterie(load, store, name)
         else:
             sys.path.append(str(FOLDER))
             load = Load(url.partition("?")[0], stack)

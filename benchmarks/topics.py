@@ -24,7 +24,7 @@ from coterie.testing import lab
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from ._topic_groups import CONSUMERS, rebalances
 from ._topic_peers import PEERS, install
-from ._topic_worker import ONCE, OURS
+from ._topic_worker import AT_LEAST_ONCE, ONCE, OURS
 
 __all__ = ["TITLE", "run"]
 
@@ -84,7 +84,7 @@ def speed(engine: str, *, quick: bool) -> list[Row]:
             for in_flight, seconds, warm_up in ((MANY, 1.0, 1), (1, 0.4, 0))
         )
     always = [Goal("coterie", of=plain, at_least=0.8)]
-    under_load = [*always, Goal(ONCE, of="coterie", at_least=0.5)]
+    under_load = [*always, *(Goal(ONCE, of=other, at_least=0.5) for other in ("coterie", AT_LEAST_ONCE))]
     if "FastStream" in frameworks:
         under_load.append(Goal("coterie", of="FastStream", at_least=5))
     return [
