@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -34,14 +34,19 @@ class MemberDirectory:
         self._membership = membership
         self.serving: Mapping[str, Sequence[Endpoint]] = {}
         """The nodes that take calls, by service: another object whenever anything changes."""
+        self.on_suspicion: list[Callable[[str], None]] = []
+        """Each is called with the id of a node that has just become suspected."""
         self._suspected: frozenset[str] = frozenset()
         self.refresh()
 
     def suspect(self, ids: frozenset[str]) -> None:
         """Mark the nodes with these ids, and no others, as suspected."""
         if ids != self._suspected:
-            self._suspected = ids
+            new, self._suspected = ids - self._suspected, ids
             self.refresh()
+            for id_ in sorted(new):
+                for notify in self.on_suspicion:
+                    notify(id_)
 
     def refresh(self) -> None:
         """Take over the view of the cluster."""

@@ -103,6 +103,11 @@ class Membership:
         """Return whether there is a record of a member. The view alone may not have the newest ones yet."""
         return id_ in self.view.members or await self._store.get(self._prefix + id_) is not None
 
+    async def lease_of(self, id_: str) -> int:
+        """Return the id of a member's lease, or 0 if there is no such member."""
+        entry = await self._store.get(self._prefix + id_)
+        return 0 if entry is None else entry.lease
+
     async def wait_changed(self) -> None:
         """Return at the next change of the view."""
         await self._changed.wait()

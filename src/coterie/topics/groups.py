@@ -2,9 +2,9 @@
 
 A group's plan assigns each partition to a member. The member with the lowest id writes it when members come
 and go; if it does not, the next one does. Rebalancing is cooperative: only the partitions that move are
-stopped. A member takes a partition by creating its owner entry, once the last owner has deleted that entry or
-lost its lease. The version of the entry is the generation. Every commit of the owner checks it, so a node
-that was replaced cannot write.
+stopped. A member takes a partition by writing its owner entry, once the last owner has deleted that entry,
+lost its lease or crashed. The version of the entry is the generation. Every commit of the owner checks it, so
+a node that was replaced cannot write.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ..membership import Member, MembershipBlock, MemberState
 from ..ports.store import ABSENT, Batch, Check, Commit, Fence, Put, version_of
 from ..runtime import Runtime, follow
 from .events import encode
+from .failover import Failover
 from .keys import Keys
 from .planning import plans
 
@@ -165,6 +166,7 @@ class Groups:
         self._plans: dict[str, tuple[tuple[str, ...], int]] = {}
         self._owners: dict[str, tuple[str, int]] = {}
         self._background = Background(runtime.ports.entropy.random)
+        self._failover = Failover(runtime, keys, self._background)
         self._to_plan, self._to_take = asyncio.Event(), asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._assigned: dict[str, frozenset[int]] = {}
@@ -175,6 +177,11 @@ class Groups:
         self._background.run("the plans of groups", self._follow)
         self._background.run("planning of groups", self._plan)
         self._background.run("the partitions of this node", self._take)
+        self._membership.directory.on_suspicion.append(self._suspect)
+
+    def _suspect(self, id_: str) -> None:
+        if not self.leaving:
+            self._failover.suspect(id_)
 
     async def retire(self, within_s: float) -> None:
         """Give up all partitions."""
@@ -227,7 +234,8 @@ class Groups:
     def _members(self, unit: str) -> list[Member]:
         """Return the members that can work on a unit, by their ids."""
         serving = (each for each in self._membership.members if each.state is MemberState.SERVING)
-        return sorted((each for each in serving if unit in each.subscriptions), key=lambda each: each.id)
+        alive = (each for each in serving if each.id not in self._failover.crashed)
+        return sorted((each for each in alive if unit in each.subscriptions), key=lambda each: each.id)
 
     # What the Store says.
 
@@ -243,6 +251,7 @@ class Groups:
         if batch.snapshot:
             self._plans.clear()
             self._owners.clear()
+            self._failover.crashed.clear()
             there = {change.key for change in batch.changes}
             for key, ownership in tuple(self.owned.items()):
                 if key not in there and batch.revision >= ownership.version:
@@ -254,6 +263,8 @@ class Groups:
                     self._plans.pop(unit, None)
                 else:
                     self._plans[unit] = read_plan(change.value), change.version
+            elif change.key.startswith(self.keys.suspects):
+                self._failover.apply(change)
             elif change.value is None:
                 self._owners[change.key] = "", change.version
             else:
@@ -266,9 +277,9 @@ class Groups:
         """Return the plans that are not as they should be."""
         sizes = {unit: self._size(each) for unit, each in self.units.items() if each.planned}
         members = {unit: [each.id for each in self._members(unit)] for unit in sizes}
-        before = {unit: self._plans.get(unit, ((), ABSENT))[0] for unit in sizes}
+        before = {unit: plan for unit, (plan, _) in self._plans.items()}
         planned = plans(before, members, sizes)
-        return {unit: plan for unit, plan in planned.items() if plan and plan != before[unit]}
+        return {unit: plan for unit, plan in planned.items() if plan != before.get(unit)}
 
     async def _plan(self) -> NoReturn:
         """Write plans when members come and go, forever."""
@@ -301,8 +312,9 @@ class Groups:
                     key = self.keys.owner(unit.name, partition)
                     mine = self.owned.get(key)
                     holder, version = self._owners.get(key, ("", ABSENT))
+                    free = not holder or holder in self._failover.crashed
                     # An entry of this node without an `Ownership`: the answer to its commit was lost.
-                    if mine is None and (holder or member) == me:
+                    if mine is None and (member if free else holder) == me:
                         taking.append(
                             self._take_one(unit, partition, Check(key, version if holder else ABSENT))
                         )

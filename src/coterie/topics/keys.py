@@ -2,6 +2,7 @@
 
 group/plan/<group>/<topic>              which member is to work on each partition
 group/owner/<group>/<topic>/<partition> the member that does; it ends with the member's lease
+group/suspect/<member>                  a member that may have crashed; it ends with that member's lease
 cursor/<group>/<topic>/<partition>      the progress of the group
 done/<group>/<topic>/<partition>/...    events beyond that whose handlers have committed
 out/<topic>/<partition>/<time>/<id>     events that a commit has published, on their way to the Log
@@ -32,6 +33,7 @@ class Keys:
         self.groups: str = f"{self.all}group/"
         self.plans: str = f"{self.groups}plan/"
         self.owners: str = f"{self.groups}owner/"
+        self.suspects: str = f"{self.groups}suspect/"
         self.cursors: str = f"{self.all}cursor/"
         self.ids: str = f"{self.all}id/"
 

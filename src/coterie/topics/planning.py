@@ -2,43 +2,61 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
-__all__ = ["assign", "plans"]
+from .keys import RELAY
 
-
-def assign(
-    before: Sequence[str], members: Sequence[str], partitions: int, load: Mapping[str, int]
-) -> tuple[str, ...]:
-    """Return a member for each partition: the one `before`, as far as all get the same share.
-
-    No member gets two partitions more than another. Who has a small `load` elsewhere gets the additional ones
-    first. Given its own result as `before`, it returns the same again. Without members it returns nothing.
-    """
-    if not members:
-        return ()
-    share, further = divmod(partitions, len(members))
-    had = Counter(before[:partitions])
-    favoured = sorted(members, key=lambda member: (-had[member], load.get(member, 0), member))
-    room = {member: share + (rank < further) for rank, member in enumerate(favoured)}
-    plan = [""] * partitions
-    for partition, member in enumerate(before[:partitions]):
-        if room.get(member, 0) > 0:
-            plan[partition] = member
-            room[member] -= 1
-    free = (member for turn in range(partitions) for member in favoured if room[member] > turn)
-    return tuple(member or next(free) for member in plan)
+__all__ = ["plans"]
 
 
 def plans(
     before: Mapping[str, Sequence[str]], members: Mapping[str, Sequence[str]], partitions: Mapping[str, int]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the plan of each unit, given the members that know it."""
-    load: Counter[str] = Counter()
-    planned: dict[str, tuple[str, ...]] = {}
-    for unit in sorted(partitions):
-        plan = assign(before.get(unit, ()), sorted(members.get(unit, ())), partitions[unit], load)
-        planned[unit] = plan
-        load.update(plan)
-    return planned
+    """Return the plan of each unit in `partitions` that has members. Planning again changes nothing.
+
+    Each unit is balanced, and so is the total of each member. Relays have a total of their own, since most
+    are idle. The other units in `before` count too, so that nodes which know different units agree.
+    """
+    totals: defaultdict[bool, Counter[str]] = defaultdict(Counter)
+    loads = {unit: totals[unit.startswith(f"{RELAY}/")] for unit in (*before, *partitions)}
+    for unit, plan in before.items():
+        loads[unit].update(plan)
+    shares: dict[str, Counter[str]] = {}
+    for unit in sorted(filter(members.get, partitions)):
+        had, load = Counter(before.get(unit, ())), loads[unit]
+        load.subtract(had)
+        shares[unit] = _divide(partitions[unit], members[unit], had, load)
+        load.update(shares[unit])
+    while sum(_move_one(each, loads[unit]) for unit, each in shares.items()):
+        pass  # Each move lowers the sum of the squared totals, so this ends.
+    return {unit: _assign(before.get(unit, ()), each) for unit, each in shares.items()}
+
+
+def _divide(partitions: int, members: Sequence[str], had: Counter[str], load: Counter[str]) -> Counter[str]:
+    """Return equal shares. The remainder stays where it was, or goes to the members with the least `load`."""
+    share, remainder = divmod(partitions, len(members))
+    ranked = sorted(members, key=lambda member: (had[member] <= share, load[member], member))
+    return Counter({member: share + (rank < remainder) for rank, member in enumerate(ranked)})
+
+
+def _move_one(shares: Counter[str], load: Counter[str]) -> bool:
+    """Move one partition of the remainder if that evens out `load`. Return whether it does."""
+    ranked = sorted(shares, key=lambda member: (shares[member], load[member], member))
+    taker, giver = ranked[0], ranked[-1]
+    if shares[giver] == shares[taker] or load[giver] - load[taker] < 2:
+        return False
+    for counts in (shares, load):
+        counts.update({giver: -1, taker: 1})
+    return True
+
+
+def _assign(before: Sequence[str], shares: Counter[str]) -> tuple[str, ...]:
+    """Return a member for each partition: the one `before`, as far as its share allows."""
+    plan, room = [""] * shares.total(), shares.copy()
+    for partition, member in enumerate(before[: len(plan)]):
+        if room[member] > 0:
+            plan[partition] = member
+            room[member] -= 1
+    free = (member for turn in range(len(plan)) for member in room if room[member] > turn)
+    return tuple(member or next(free) for member in plan)

@@ -57,8 +57,8 @@ async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:
 class FaultyCluster(Cluster):
     """Asks `fault` about each write: by the keys that it puts or deletes, or `append` and a topic."""
 
-    def __init__(self, app: App, nodes: int = 1) -> None:
-        super().__init__(app, nodes=nodes)
+    def __init__(self, app: App, nodes: int = 1, lease_s: float = 1.0) -> None:
+        super().__init__(app, nodes=nodes, lease_s=lease_s)
         self.fault: Callable[[str], Fault | None] = lambda _: None
         self.writes: list[str] = []
         self.calls: Counter[str] = Counter()
