@@ -171,7 +171,7 @@ MUTANTS: dict[str, tuple[str, Any, str, str]] = {
     "a partition whose taking got no answer stays idle": (
         "blind",
         Groups._take,
-        "(holder or member) == me",
+        "(member if free else holder) == me",
         "not holder and member == me",
     ),
     "a new owner ignores the journal": (
