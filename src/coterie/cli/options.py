@@ -58,6 +58,8 @@ _CONNECT_S = 15.0
 
 _UNAUDITED = {"list", "status", "verify"}
 _AUDITED_PARAMETERS = (
+    "undo",
+    "finish",
     "name",
     "method",
     "key",

@@ -40,7 +40,7 @@ async def test_the_right_key(wires: Wires) -> None:
 async def test_another_key_or_none(wires: Wires, listener: str, caller: str, says: str) -> None:
     await wires.listen(cluster_key=listener)
     channel = wires.channel(cluster_key=caller)
-    with pytest.raises(PermissionDenied, match=says) as caught:
+    with pytest.raises(Unavailable if caller else PermissionDenied, match=says) as caught:
         await call(channel)
     assert "COTERIE_CLUSTER_KEY" in str(caught.value)
     assert KEY not in str(caught.value)

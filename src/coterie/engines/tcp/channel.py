@@ -128,8 +128,9 @@ class TcpChannel(CallChannel[CallingConnection]):
             wait_s = min(self._config.longest_backoff_s, 0.01 * 2.0 ** min(self._failures, 20))
             self._not_before = self._time() + wait_s * self._entropy.random()
             self._last_failure = _reason(error)
-            # A peer with a bad certificate counts as unavailable, so that the call goes to another node.
-            if isinstance(error, PermissionDenied) and self._credentials is None:
+            # A peer with a wrong key or certificate may be a stranger on a dead node's port. It counts as
+            # unavailable, so that the call goes to another node.
+            if isinstance(error, PermissionDenied) and not (self._credentials or self._config.cluster_key):
                 raise
             raise Unavailable(
                 f"{self.address} cannot be reached: {self._last_failure}", outcome=Outcome.NOT_APPLIED

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from datetime import UTC, datetime
+from functools import lru_cache
 
 import msgspec
 
@@ -171,6 +172,7 @@ def signed_by(public: bytes, signature: bytes, message: bytes) -> bool:
     return True
 
 
+@lru_cache(maxsize=256)  # Peers that reconnect show the same certificate.
 def parse_der(der: bytes) -> Certificate:
     """Return what a certificate says. Raises `ValueError`, as do the functions below."""
     return _describe(x509.load_der_x509_certificate(der))
