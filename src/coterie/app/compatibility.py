@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import inspect
 
-from ..codec import codec_for, fields_of, parts, type_name
+from ..codec import EncryptionKeys, codec_for, fields_of, parts, type_name
 from ..services import MethodSpec, ParameterSpec
 from ..services.contracts import Export
 from ..topics import Topic
@@ -69,6 +69,7 @@ def _names(old: App, new: App) -> Iterator[Change]:
 
 
 def _services(old: App, new: App) -> Iterator[Change]:
+    yield from _encryption("encrypt_results", old.result_keys, new.result_keys)
     before, after = _methods(old), _methods(new)
     for name in before.keys() - after.keys():
         reason = "old callers still need it: first release a version that does not call it, then remove it"
@@ -131,13 +132,17 @@ def _maps(old: App, new: App) -> Iterator[Change]:
         yield from _protection(f"the map {name!r}", old.maps[name], new.maps[name])
 
 
+def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | None) -> Iterator[Change]:
+    first = "first release a version with EncryptionKeys(..., decrypt_only=True)"
+    if old is None and new is not None and not new.decrypt_only:
+        yield Change(Verdict.TWO_STEPS, what, f"old nodes cannot read what is encrypted: {first}")
+    elif new is None and old is not None and not old.decrypt_only:
+        yield Change(Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie rekey`")
+
+
 def _protection(what: str, old: Any, new: Any) -> Iterator[Change]:
     """Compare the encryption and the tenancy of a map, a topic or a workflow."""
-    first = "first release a version with EncryptionKeys(..., decrypt_only=True)"
-    if old.encrypt is None and new.encrypt is not None and not new.encrypt.decrypt_only:
-        yield Change(Verdict.TWO_STEPS, what, f"old nodes cannot read what is encrypted: {first}")
-    elif new.encrypt is None and old.encrypt is not None and not old.encrypt.decrypt_only:
-        yield Change(Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie rekey`")
+    yield from _encryption(what, old.encrypt, new.encrypt)
     if getattr(old, "per_tenant", False) != getattr(new, "per_tenant", False):
         yield Change(
             Verdict.BREAKS, what, "per_tenant has changed, which would mix up owners: use a new name"

@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from ..errors import Conflict, InvalidConfiguration
-from ..security.rekey import Finding, rekey
+from ..security.rekey import Finding, keys_of, rekey
 from .options import (
     Command,
     as_json,
@@ -41,8 +41,7 @@ def command(target: str, dry_run: bool, json_: bool, **options: Any) -> None:
     any value is not under its current key: do not remove the old key before it exits with 0.
     """
     app, config, _ = load(target, options)
-    declared: list[Any] = [*app.maps.values(), *app.topics.values(), *app.workflows.values()]
-    if all(each.encrypt is None for each in declared):
+    if not keys_of(app):
         raise InvalidConfiguration(f"the app {app.name!r} encrypts nothing", hint="see docs/secrets.md")
 
     async def run() -> list[Finding]:
@@ -61,6 +60,6 @@ def command(target: str, dry_run: bool, json_: bool, **options: Any) -> None:
     if left:
         raise Conflict(
             f"values that are not under their current key: {left}",
-            hint="keep the old keys; events and runs need them until their retention ends",
+            hint="keep the old keys; events, runs and replies need them until their retention ends",
         )
     echo("No stored value needs an old key. Older backups still do.")

@@ -38,6 +38,7 @@ class CoordinationBlock(Block):
             node=runtime.name,
             lease_s=runtime.lease_s,
             operations=runtime.operations,
+            results=runtime.results,
         )
         runtime.bindings[Coordination] = self.coordination
         self._feeds = Background(ports.entropy.random)

@@ -13,6 +13,7 @@ from ..ports.clock import Clock
 from ..ports.entropy import Entropy
 from ..ports.store import Store
 from ..runtime import Operations, Requirement, Retention
+from ..runtime.execution import Payloads
 from .lease import Lease
 from .queueing import Queues, QueueSpec, held
 
@@ -45,7 +46,9 @@ class Coordination:
         lease_s: float = 3.0,
         most_waiting: int = 1000,
         operations: Operations | None = None,
+        results: Payloads | None = None,
     ) -> None:
+        self.results: Payloads | None = results
         self.store = store
         self.app = app
         self.clock = clock

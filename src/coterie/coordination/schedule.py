@@ -313,7 +313,9 @@ class JobRunner:
         """Return the journal of a tick: the same one for each node that runs it, and each time."""
         here = self._here
         prefix = f"{here.app}/journal/schedule/{quoted(self._job.name)}/{tick.due:.6f}/"
-        return Execution(Journal(here.store, prefix, owner=tick, lease=here.retention.lease))
+        return Execution(
+            Journal(here.store, prefix, owner=tick, lease=here.retention.lease, payloads=here.results)
+        )
 
     async def _finish(self, run: Run, tick: Tick, failure: str, tries: int, journal: tuple[str, ...]) -> bool:
         """Write down how a run ended, unless another node has taken it over; return False to try again."""

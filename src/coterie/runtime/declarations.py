@@ -12,6 +12,7 @@ from ..errors import InvalidConfiguration
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from ..codec import EncryptionKeys
     from .operations import Observer
     from .rules import Action, Grant, Role, Rule, Who
     from .secrets import Secret
@@ -61,6 +62,8 @@ class Declarations:
         self.rules: dict[tuple[Action, str], Rule] = {}
         """Who may do what, by action and target."""
         self.grants: list[Grant] = []
+        self.result_keys: EncryptionKeys | None = None
+        """What `encrypt_results` was given."""
         self.features: set[str] = set()
         """Which optional blocks its nodes have to load: `secrets`, `tenants`, `exports`."""
         self._declared: dict[type, dict[str, Any]] = {}
@@ -118,6 +121,14 @@ class Declarations:
         self.features.add("secrets")
         checked_name("a secret", name)
         return self.declare("secret", Secret(name, env=env, file=file, command=command, refresh_s=refresh_s))
+
+    def encrypt_results(self, keys: EncryptionKeys) -> None:
+        """Encrypt the results that Coterie stores in order to return them again.
+
+        These are the replies of idempotent methods, and what transactions return within those methods, in
+        handlers of events and in scheduled functions. Workflows have their own `encrypt`.
+        """
+        self.result_keys = keys
 
     def tenants(self, quota: Quota, /, **named: Quota) -> None:
         """Give each tenant a `quota`. Those that are `named` get theirs instead."""

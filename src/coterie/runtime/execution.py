@@ -30,6 +30,7 @@ __all__ = [
     "GlobalTransactions",
     "Journal",
     "Owner",
+    "Payloads",
     "Record",
     "SelfRecording",
     "Step",

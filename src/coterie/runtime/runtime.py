@@ -20,6 +20,7 @@ from .config import NodeConfig
 from .control import Control
 from .declarations import Declarations
 from .operations import Observer, Operations
+from .results import EncryptedResults
 
 if TYPE_CHECKING:
     from ..ports.tls import Credentials
@@ -92,6 +93,10 @@ class Runtime:
         self.call: Call = Call(self.name, self.bindings)
         """The root call: handles work in code for which it is the current one."""
         self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)
+        self.results: EncryptedResults | None = None
+        """How journals and replies store results, unless as they are."""
+        if app.result_keys is not None:
+            self.results = EncryptedResults(app.result_keys, ports.entropy)
         self.control: Control = Control()
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()

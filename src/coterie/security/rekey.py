@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
 from typing import Any
 
 import msgspec
 
-from ..codec.encryption import ENCRYPTED, key_id
+from ..codec.encryption import ENCRYPTED, EncryptionKeys, key_id
 from ..errors import Conflict, CorruptData
 from ..ports.store import Check, Commit, Entry, Put
-from ..runtime import Attempts, Runtime
+from ..runtime import Attempts, Declarations, Runtime
 from ..runtime.reading import pages
 from ..state import StrongMap
 from ..topics import Topic
 from ..topics.dead_letters import records_within
 from ..workflows import Workflow
 
-__all__ = ["Finding", "rekey"]
+__all__ = ["Finding", "keys_of", "rekey"]
 
 
 class Finding(msgspec.Struct, frozen=True, order=True):
@@ -33,6 +32,13 @@ class Finding(msgspec.Struct, frozen=True, order=True):
     values: int
 
 
+def keys_of(app: Declarations) -> list[EncryptionKeys]:
+    """Return the keys of everything that an app encrypts."""
+    kinds: tuple[Any, ...] = (StrongMap, Topic, Workflow)
+    found = [each.encrypt for kind in kinds for each in app.declared(kind).values()]
+    return [keys for keys in (*found, app.result_keys) if keys is not None]
+
+
 async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
     """Rewrite each entry of an encrypted map that is not under its current key. Nodes may keep running.
 
@@ -41,8 +47,7 @@ async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
     """
     app, job = runtime.app, _Rekeying(runtime, dry_run=dry_run)
     maps, topics = app.declared(StrongMap).values(), app.declared(Topic).values()
-    declared: Iterable[Any] = (*maps, *topics, *app.declared(Workflow).values())
-    retired = {id_ for each in declared if each.encrypt is not None for id_ in each.encrypt.retired()}
+    retired = {id_ for keys in keys_of(app) for id_ in keys.retired()}
     for mapping in maps:
         await job.rewrite(mapping)
     # Events move between the outbox and the Log, in both directions. So look at the Store before and after.

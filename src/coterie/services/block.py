@@ -64,6 +64,7 @@ class ServiceBlock(Block):
             entropy=runtime.ports.entropy,
             retention_s=runtime.config.replies_s,
             claim_s=runtime.lease_s,
+            results=runtime.results,
         )
         self._policies = Policies(app=self.app.policy, overrides=runtime.config.policy)
         self._admissions = Admissions(app=self.app.admission, overrides=runtime.config.admission)

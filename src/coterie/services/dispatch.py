@@ -398,9 +398,11 @@ class Dispatcher:
         async def work(execution: Execution) -> bytes:
             CURRENT.get().execution = execution
             with self._operations.begin("execute", hosted.spec.target, key):
-                return hosted.encode(await hosted.call(*arguments))
+                reply = hosted.encode(await hosted.call(*arguments))
+            return reply if ledger.results is None else await ledger.results.keep(reply)
 
-        return hosted.spec.decode_result(await ledger.run(hosted.spec, key, arguments, work))
+        kept = await ledger.run(hosted.spec, key, arguments, work)
+        return hosted.spec.decode_result(kept if ledger.results is None else await ledger.results.read(kept))
 
     def _unknown(self, target: str, *, streaming: bool) -> Failure:
         target = target.partition("(")[0]

@@ -48,6 +48,7 @@ from ..ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ..ports.wire import Failure
 from ..resilience.keys import check_key
 from ..runtime import Execution, Journal, Retention
+from ..runtime.execution import Payloads
 from ..telemetry import Counter
 from .registry import ErrorRegistry
 from .spec import DIGEST_BYTES, MethodSpec
@@ -148,7 +149,9 @@ class ReplyLedger:
         entropy: Entropy,
         retention_s: float = 86400.0,
         claim_s: float = 3.0,
+        results: Payloads | None = None,
     ) -> None:
+        self.results: Payloads | None = results
         self._store = store
         self._prefix = prefix
         self._errors = errors
@@ -200,7 +203,13 @@ class ReplyLedger:
                     owner = _Claimed((Check(stored, version),))
                     journal = f"{self._prefix}~{name}/"
                     execution = Execution(
-                        Journal(self._store, journal, owner=owner, lease=self._retention.lease)
+                        Journal(
+                            self._store,
+                            journal,
+                            owner=owner,
+                            lease=self._retention.lease,
+                            payloads=self.results,
+                        )
                     )
                     running = asyncio.create_task(self._run(stored, claim, version, execution, work))
                     self._running.add(running)

@@ -16,8 +16,8 @@ import msgspec
 
 from ..errors import Conflict, Fenced
 from ..ports.log import Stored
-from ..ports.store import Commit, Put, Store
-from ..runtime import Execution, Journal, Owner, Record, Step, read_all
+from ..ports.store import Commit, Put
+from ..runtime import Execution, Journal, Owner, Record, Runtime, Step, read_all
 from .events import encode
 from .groups import Ownership
 from .outages import OUTAGES, outage_pause_s
@@ -32,13 +32,13 @@ __all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
 _log = logging.getLogger("coterie.topics")
 
 
-def open_journal(store: Store, prefix: str, owner: Owner) -> Journal:
+def open_journal(runtime: Runtime, prefix: str, owner: Owner) -> Journal:
     """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
 
     async def no_lease() -> int:
         return 0
 
-    return Journal(store, prefix, owner=owner, lease=no_lease)
+    return Journal(runtime.ports.store, prefix, owner=owner, lease=no_lease, payloads=runtime.results)
 
 
 def _key(journal: Journal, events: Sequence[Stored]) -> str:
@@ -86,7 +86,7 @@ class Checkpoint:
         keys = owner.groups.keys
         self._store = owner.groups.runtime.ports.store
         self.journal: Journal = open_journal(
-            self._store, keys.done(subscription.name, owner.partition), owner
+            owner.groups.runtime, keys.done(subscription.name, owner.partition), owner
         )
         self._owner = owner
         self._subscription = subscription

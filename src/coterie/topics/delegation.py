@@ -57,7 +57,7 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
     subscription = handler.subscription
 
     async def handle(task: _Task) -> _Result:
-        journal = open_journal(runtime.ports.store, keys.done(subscription.name, task.partition), task)
+        journal = open_journal(runtime, keys.done(subscription.name, task.partition), task)
         execution = EventExecution(journal, task.events, commits=subscription.transaction is not None)
         try:
             await handler.call(task.partition, execution, task.attempt)

@@ -225,6 +225,8 @@ class Runs:
         if _same(head.principal, who):
             return
         tenant = "" if head.principal is None else head.principal.tenant
+        if who.kind == "node" and tenant in {"", who.tenant}:  # The app itself, at work for a tenant.
+            return
         if ("manage", workflow) in self._runtime.app.rules and tenant == who.tenant:
             with suppress(PermissionDenied):
                 self.operations.authorize("manage", workflow, head.id)

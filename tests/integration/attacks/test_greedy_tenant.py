@@ -15,6 +15,7 @@ from guarded_shop import bearer, fails_with_mutant
 
 from coterie import (
     App,
+    NotFound,
     PermissionDenied,
     Principal,
     Quota,
@@ -23,6 +24,7 @@ from coterie import (
     StrongMap,
     Topic,
     Transaction,
+    acting_as,
     as_tenant,
     step,
 )
@@ -183,6 +185,12 @@ async def test_the_tenant_follows_work_through_workflows_and_handlers() -> None:
                 async for event in edits.read(start="earliest"):
                     assert event.value == tenant
                     break
+        with acting_as(Principal("service", "x", "acme")):
+            run = await upload.start("theirs")
+        with as_tenant("acme"):
+            await run.result()
+        with as_tenant("evil"), pytest.raises(NotFound):
+            await run.result()
         for without_tenant in (files.get("index"), edits.publish("x"), anext(edits.read()), save("x")):
             with pytest.raises(PermissionDenied, match="belongs to none"):
                 await without_tenant

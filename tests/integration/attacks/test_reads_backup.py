@@ -4,18 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from guarded_shop import fails_with_mutant
 
-from coterie import App, EncryptionKeys, Retry, StrongMap, Topic, Transaction, as_tenant, step
+from coterie import (
+    App,
+    EncryptionKeys,
+    Retry,
+    StrongMap,
+    Topic,
+    Transaction,
+    Unavailable,
+    as_tenant,
+    idempotency_key,
+    idempotent,
+    step,
+)
 from coterie.app.compatibility import compare
 from coterie.cli import main
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
+from coterie.runtime.results import EncryptedResults
 from coterie.security.rekey import _Rekeying, rekey
 from coterie.testing import Cluster
 
@@ -76,6 +90,39 @@ async def test_the_files_show_keys_but_no_values(clinic: Clinic) -> None:
         assert [item.value async for item in notes.scan()] == ["measles"] * 3
         stolen = clinic.stolen()
     assert [word.encode() in stolen for word in ("lovelace", "measles", OLD)] == [True, False, False]
+
+
+async def test_stored_results_are_encrypted_too(clinic: Clinic) -> None:
+    app, attempts, done = clinic.app, list[str](), asyncio.Queue[str]()
+    app.encrypt_results(clinic.keys)
+
+    @app.transactional
+    async def look_up(txn: Transaction) -> str:
+        return await txn.get(clinic.notes, "ada", "")
+
+    @app.service
+    class Desk:
+        @idempotent
+        async def ask(self) -> str:
+            attempts.append(await look_up())
+            if len(attempts) == 1:  # The second attempt reads the journal.
+                raise Unavailable
+            return attempts[-1]
+
+    @clinic.visits.subscribe(group="filing", start="earliest")
+    async def file(_: str) -> None:
+        done.put_nowait(await look_up())
+
+    desk = app.client(Desk)
+    async with Cluster(app, nodes=1, engine=clinic.url, lease_s=60):
+        await clinic.notes.put("ada", "measles")
+        await clinic.visits.publish("")
+        with idempotency_key("once"):
+            with suppress(Unavailable):
+                await desk.ask()
+            assert await desk.ask() == await desk.ask() == await done.get() == "measles"
+        leaked = b"measles" in clinic.stolen()
+    assert (attempts, leaked) == (["measles"] * 2, False)
 
 
 async def test_a_value_cannot_be_moved_or_changed(clinic: Clinic) -> None:
@@ -205,6 +252,7 @@ def test_the_command(
         (test_the_files_show_keys_but_no_values, StrongMap.put, "if self._guarded", "if False"),
         (test_the_files_show_keys_but_no_values, StrongMap.encode, "if self._guarded", "if False"),
         (test_the_files_show_keys_but_no_values, Topic.outgoing, "self.encrypt is not None", "False"),
+        (test_stored_results_are_encrypted_too, EncryptedResults.keep, "not value", "True"),
         (test_rekey_loses_no_write, _Rekeying._rewrite, "(unchanged,)", "()"),
         (test_a_missing_key_loses_nothing, Topic._decrypted, "raise Unavailable", "raise InvalidArgument"),
     ],

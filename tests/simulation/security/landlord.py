@@ -21,6 +21,7 @@ class Rotating:
 app = App("landlord")
 app.tenants(Quota(calls_per_s=5, in_flight=2, stored_bytes=100_000))
 keys = EncryptionKeys(Rotating())
+app.encrypt_results(keys)
 books = app.map("books", tuple[str, int], encrypt=keys, per_tenant=True)
 rents = app.topic("rents", str, partitions=2, encrypt=keys, per_tenant=True)
 TENANTS = ("acme", "globex")
