@@ -44,6 +44,9 @@ $(ENGINES): $(DEV)
 	@# Partitions by network namespaces need these, and root; the tests that do say so where they are missing.
 	@{ command -v nft && command -v ip; } >/dev/null || [ "$$(id -u)" != 0 ] || \
 	  { apt-get update -qq && apt-get install -qq -y nftables iproute2; } || true
+	@# The files in deploy/ are tested with the programs that read them.
+	@{ command -v haproxy && command -v systemd-analyze; } >/dev/null || [ "$$(id -u)" != 0 ] || \
+	  { apt-get update -qq && apt-get install -qq -y --no-install-recommends haproxy systemd; } || true
 	@touch $@
 
 $(VENV)/.installed-engine-%: $(RUN)

@@ -137,7 +137,7 @@ def settings_table() -> str:
                 f"`{name}`",
                 f"`{option.flag}`",
                 f"`{option.environment}`",
-                f"`{getattr(defaults, name)}`" if getattr(defaults, name) != "" else "",
+                f"`{getattr(defaults, name)}`" if getattr(defaults, name) not in {"", None} else "",
                 meanings[name],
             )
             for name, option in OPTIONS.items()

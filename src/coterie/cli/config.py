@@ -44,7 +44,9 @@ def command(target: str, json_: bool, **options: Any) -> None:
         print_json({name: {"value": value, "source": source} for name, value, source, _ in rows})
     else:
         columns = ("setting", "value", "from", "environment variable")
-        print_table(columns, [(name, str(value), *rest) for name, value, *rest in rows])
+        print_table(
+            columns, [(name, "" if value is None else str(value), *rest) for name, value, *rest in rows]
+        )
     for name, near in _strangers(app):
         echo(click.style("note:  ", fg="yellow") + f"{name} is no setting; {near}", err=True)
 

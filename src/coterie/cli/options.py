@@ -97,7 +97,10 @@ _ENGINE = (
 )
 _NODE = (
     click.option("--ca", metavar="FILE", help="The CA's file, if this node issues certificates."),
-    click.option("--listen", metavar="HOST:PORT", help="Where other nodes reach this one; or unix:/path."),
+    click.option("--listen", metavar="HOST:PORT", help="Where it listens for other nodes; or unix:/path."),
+    click.option(
+        "--advertise", metavar="HOST[:PORT]", help="Where other nodes reach it, if not at --listen."
+    ),
     click.option("--http", metavar="HOST:PORT|off", help="Where the HTTP gateway listens."),
     click.option(
         "--http-token", metavar="TOKEN", help="What HTTP clients must send (better: COTERIE_HTTP_TOKEN)."
@@ -107,6 +110,12 @@ _NODE = (
         "--gossip-s", type=float, metavar="SECONDS", help="How often nodes ask whether others live; 0: never."
     ),
     click.option("--drain-s", type=float, metavar="SECONDS", help="How long to finish what was accepted."),
+    click.option(
+        "--shutdown-delay-s",
+        type=float,
+        metavar="SECONDS",
+        help="How long to take requests after SIGTERM, while /readyz says 503.",
+    ),
     click.option(
         "--replies-s", type=float, metavar="SECONDS", help="How long replies of idempotent calls are kept."
     ),

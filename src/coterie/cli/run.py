@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import signal
+import socket
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -69,7 +70,8 @@ async def _serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool
         if not drain.is_set():
             addresses = {"http": node.http_address, "wire": node.wire_address}
             _report(node, "ready", as_json=as_json, **addresses, engine=place_of(app, config))
-        await drain.wait()
+            _notify_systemd()
+        await _unless(drain, node.wait_failed())
         _report(node, "draining", as_json=as_json, pending=node.pending)
         await _unless(hurry, node.drain(config.drain_s))
         left = node.pending
@@ -93,6 +95,13 @@ async def _unless(hurry: asyncio.Event, work: Awaitable[object]) -> bool:
             task.cancel()
         with suppress(asyncio.CancelledError):
             await asyncio.gather(working, hurried, return_exceptions=True)
+
+
+def _notify_systemd() -> None:
+    """Tell systemd that the node is ready, if it runs as a service of `Type=notify`; see sd_notify(3)."""
+    if path := os.environ.get("NOTIFY_SOCKET"):
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.sendto(b"READY=1", "\0" + path[1:] if path.startswith("@") else path)
 
 
 def _watch_input(loop: asyncio.AbstractEventLoop, ended: Callable[[], None]) -> None:

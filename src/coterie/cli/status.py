@@ -72,6 +72,8 @@ def _row(status: NodeStatus, suspicion: tuple[str, str]) -> tuple[tuple[str, str
 def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
     """Yield a line for each block and node that says something which the table does not show."""
     for status in statuses:
+        if (member := status.member).unreachable:
+            yield f"other nodes cannot reach {member.name} at {member.address}: {member.unreachable}"
         blocks = {} if status.facts is None else status.facts.blocks
         for name, facts in blocks.items():
             if name not in _IN_TABLE:

@@ -16,6 +16,7 @@ from ..app import App
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..node import NodeConfig, check_guarantees, open_engine
 from ..ports import Scope, mask_url
+from ..runtime.addresses import parse_advertise
 from ..runtime.config import OPTIONS
 from .board import Board
 from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
@@ -81,7 +82,7 @@ def command(target: str, nodes: int, restart: bool, members: str | None, json_: 
             Child(
                 name=each.name,
                 arguments=node_arguments(target, each.name, each.http, each.listen),
-                environment=environment,
+                environment={**environment, OPTIONS["advertise"].environment: each.advertise},
             )
             for each in configs
         ]
@@ -109,11 +110,13 @@ def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:
 
     Raises `InvalidConfiguration` when the ports do not suffice.
     """
+    has_port = config.advertise and parse_advertise(config.advertise)[1]
     return dataclasses.replace(
         config,
         name=f"{(config.name or app)[:61]}-{index + 1}",
         http=_address(config.http, index),
         listen=_address(config.listen, index),
+        advertise=_address(config.advertise, index) if has_port else config.advertise,
     )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
@@ -42,6 +43,7 @@ from .topics import TopicStreams
 __all__ = ["Gateway", "create_asgi"]
 
 logger: logging.Logger = logging.getLogger("coterie.gateway")
+_LONGEST_POLL_S = 60.0
 
 
 def create_asgi(
@@ -82,6 +84,8 @@ class Gateway:
         self._pages = Pages(backend, config, self.collect)
         self.topics: TopicStreams = TopicStreams(backend, config, self._access)
         self._running: set[RequestGuard] = set()
+        self._polls = (-math.inf, -math.inf)
+        """The last two times, a second or more apart, at which `/readyz` said 200."""
         self._requests = Counter(
             "coterie_http_requests_total",
             "HTTP requests answered, by service, method and status.",
@@ -102,6 +106,11 @@ class Gateway:
     def running(self) -> int:
         """How many requests are being answered."""
         return len(self._running)
+
+    @property
+    def polled(self) -> bool:
+        """Whether something keeps asking `/readyz`, unlike a script that only waits for the start."""
+        return self._monotonic() - self._polls[0] < 2 * _LONGEST_POLL_S
 
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 503."""
@@ -194,6 +203,8 @@ class Gateway:
             await exchange.answer_other_method(b"GET, HEAD, OPTIONS")
             return
         page = self._pages.get(exchange)
+        if exchange.path == "/readyz" and page.status == 200 and self._monotonic() >= self._polls[1] + 1:
+            self._polls = (self._polls[1], self._monotonic())
         await exchange.respond(page.status, [(b"content-type", page.content_type)], page.body)
 
     def _no_such_path(self, path: str) -> NotFound:

@@ -16,6 +16,7 @@ from ..errors import InvalidConfiguration
 from ..forks import keep_from_children, return_to_children
 from ..ports import Clock
 from ..runtime import Runtime
+from ..runtime.addresses import is_loopback
 from ..telemetry import Family, Sample, gauge
 from .app import Gateway
 from .backend import Backend
@@ -104,6 +105,21 @@ class HttpServer:
         from .connection import HttpConnection  # It loads h11, which takes a while: the start does not wait.
 
         return HttpConnection(self._shared)
+
+    @property
+    def load_balanced(self) -> bool:
+        """Whether a load balancer may be in front: other hosts can connect, or something polls `/readyz`."""
+        return not is_loopback(self.address) or self.gateway.polled
+
+    def end_keep_alive(self) -> None:
+        """Close each connection after its next response, so that clients move to other nodes."""
+        self._shared.draining = True
+
+    async def finish_requests(self, timeout_s: float) -> None:
+        """Wait for the requests that are running now. The port stays open, so `/readyz` still answers."""
+        self.gateway.topics.end()
+        if self._shared.tasks:
+            await asyncio.wait(self._shared.tasks.copy(), timeout=timeout_s)
 
     async def drain(self, timeout_s: float) -> int:
         """Accept no new connection, finish the requests under way, and close their connections after them.

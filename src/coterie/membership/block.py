@@ -8,15 +8,18 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from ..errors import AlreadyExists, CoterieError
+from ..background import Background
+from ..errors import CoterieError
 from ..runtime import Block, Runtime, ask
 from ..telemetry import Family, gauge
 from ..version import __version__
 from .directory import MemberDirectory
 from .machine import Event, EventKind, Member, MemberState
-from .membership import Membership
+from .membership import Membership, name_taken
+from .reachability import Reachability
 
 __all__ = ["MembershipBlock"]
 
@@ -40,7 +43,11 @@ class MembershipBlock(Block):
             entropy=runtime.ports.entropy,
             lease_s=runtime.lease_s,
             on_event=self._on_event,
+            name_key=f"{runtime.app.name}/name/{runtime.name}" if runtime.config.name else "",
+            on_replaced=lambda error: runtime.fail(error),  # noqa: PLW0108 - the node sets it later
         )
+        self._reachability = Reachability(runtime, self.membership)
+        self._background = Background(runtime.ports.entropy.random)
         self.directory: MemberDirectory = MemberDirectory(self.membership)
         runtime.bindings[MemberDirectory] = self.directory
         runtime.control.answer("ping", lambda: runtime.id)
@@ -49,19 +56,28 @@ class MembershipBlock(Block):
         await self.membership.start()
 
     async def prepare(self) -> None:
-        """Refuse to start while another node of this name lives, and evict a dead one at once."""
-        same_name = [m for m in self.members if m.name == self.runtime.config.name and m.address]
-        for member in same_name:
-            answer = None
-            with suppress(CoterieError):
-                channel = self.runtime.channels[member.address]
-                answer = await ask(channel, "ping", str, timeout_s=1.0)
-            if answer == member.id:
-                raise AlreadyExists(
-                    f"a node called {member.name!r} runs already (pid {member.pid} on {member.host})",
-                    hint="stop the other, or give this one another name: --name; COTERIE_NAME for `up`",
-                )
+        """Refuse to start while another node of this name lives."""
+        for member in self.members:
+            if member.name == self.runtime.config.name and member.address:
+                await self._succeed(member)
+
+    async def _succeed(self, member: Member) -> None:
+        """Return when `member` is gone. Silence does not prove that: it may be behind a firewall."""
+        runtime, answer = self.runtime, None
+        with suppress(CoterieError):
+            answer = await ask(runtime.channels[member.address], "ping", str, timeout_s=1.0)
+        if answer == member.id:
+            raise name_taken(member, runtime.id)
+        if member.machine == _machine() and not _is_other_process(member.pid):
             await self.membership.evict(member)
+            return
+        _log.warning("waiting for the lease of the previous %r on %s to expire", member.name, member.host)
+        try:
+            async with asyncio.timeout(2 * max(runtime.lease_s, runtime.ports.store.guarantees.lease_s)):
+                while member.id in self.membership.view.members:
+                    await self.membership.wait_changed()
+        except TimeoutError:
+            raise name_taken(member, runtime.id) from None
 
     async def run(self) -> None:
         runtime = self.runtime
@@ -80,11 +96,13 @@ class MembershipBlock(Block):
                 version=__version__,
                 pid=os.getpid(),
                 host=socket.gethostname(),
+                machine=_machine(),
                 zone=runtime.config.zone,
                 weight=runtime.config.weight,
                 identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
             )
         )
+        self._background.run("checking this node's address", self._reachability.check)
 
     @property
     def members(self) -> Iterable[Member]:
@@ -96,6 +114,7 @@ class MembershipBlock(Block):
         return await self.membership.is_member(id_)
 
     async def retire(self) -> None:
+        await self._background.stop()
         # If this fails, the other nodes find out when they call: a draining node refuses new calls.
         async with asyncio.timeout(_ANNOUNCE_S):
             await self.membership.announce(MemberState.DRAINING)
@@ -105,6 +124,7 @@ class MembershipBlock(Block):
 
     async def close(self) -> None:
         await self.membership.close()
+        await self._background.stop()
 
     def not_ready(self) -> Iterable[str]:
         if not self.membership.joined:
@@ -125,3 +145,20 @@ class MembershipBlock(Block):
             follower(event)
         if event.kind is EventKind.LEFT:
             self.runtime.channels.retain(member.address for member in self.members)
+
+
+def _machine() -> str:
+    """Return the value of `Member.machine`. Host names are not enough: clones and containers share them."""
+    parts = [socket.gethostname()]
+    with suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+        parts += [str(Path("/proc/self/ns", kind).stat().st_ino) for kind in ("pid", "net")]
+    return "/".join(parts)
+
+
+def _is_other_process(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return not isinstance(error, ProcessLookupError)
+    return pid != os.getpid()

@@ -43,6 +43,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""
     pid: int = 0
     host: str = ""
+    machine: str = ""
+    """The same for nodes that share a kernel, its process ids and its network."""
+    unreachable: str = ""
+    """Why nodes on other hosts cannot connect to `address`; empty unless the node has found that out."""
     zone: str = ""
     weight: float = 1.0
     identity: str = ""

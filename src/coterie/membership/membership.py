@@ -6,21 +6,32 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
 from ..background import Background
-from ..errors import LeaseLost, Unavailable
+from ..errors import AlreadyExists, Conflict, LeaseLost, NotFound, Unavailable
 from ..ports.clock import Clock
 from ..ports.entropy import Entropy
-from ..ports.store import Batch, Check, Commit, Put, Store, version_of
+from ..ports.store import ABSENT, Batch, Check, Commit, Put, Store, version_of
 from ..runtime import StoreLease, follow
 from .machine import Event, Member, MemberState, View
 
-__all__ = ["Membership"]
+__all__ = ["Membership", "name_taken"]
 
 _log = logging.getLogger("coterie.membership")
 _encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Member).decode
+
+
+def name_taken(holder: Member, id_: str) -> AlreadyExists:
+    """Return the error for the node `id_`, whose name belongs to `holder`."""
+    return AlreadyExists(
+        f"a node called {holder.name!r} runs already (pid {holder.pid} on {holder.host}, id {holder.id}), "
+        f"so this one (id {id_}) cannot serve",
+        hint="stop the other, or give this one another name: --name; COTERIE_NAME for `up`",
+    )
 
 
 class Membership:
@@ -29,6 +40,9 @@ class Membership:
     `start` begins to follow the view. `join` enters the cluster, with a record that lives as long as the
     node's lease of `lease_s` seconds, and `leave` ends that. While the Store does not answer, the view stays
     as it is.
+
+    Only one member at a time holds `name_key`. A member that has lost it to another stays out of the cluster
+    and calls `on_replaced`.
     """
 
     def __init__(
@@ -40,6 +54,8 @@ class Membership:
         entropy: Entropy,
         lease_s: float = 3.0,
         on_event: Callable[[Event], None] = lambda _event: None,
+        name_key: str = "",
+        on_replaced: Callable[[AlreadyExists], None] = lambda _error: None,
     ) -> None:
         self.view: View = View(prefix)
         self.me: Member | None = None
@@ -50,6 +66,8 @@ class Membership:
         self._clock = clock
         self._lease_s = lease_s
         self._on_event = on_event
+        self._name_key = name_key
+        self._on_replaced = on_replaced
         self._lease: StoreLease | None = None
         self._background = Background(entropy.random)
         self._changed = asyncio.Event()
@@ -69,16 +87,20 @@ class Membership:
         await self._background.start("the view of the cluster", self._follow)
 
     async def join(self, member: Member) -> None:
-        """Enter the cluster as `member`, and stay until `leave`. Raises `Unavailable` if the Store does."""
+        """Enter the cluster as `member`, and stay until `leave`. Raises `Unavailable` or `AlreadyExists`."""
         self.me = member
         self._lease = await self._enter(member)
         self._background.run("the lease of this member", self._stay)
 
     async def announce(self, state: MemberState) -> None:
         """Tell the other members that this one is now in `state`."""
+        await self.update(state=state)
+
+    async def update(self, **fields: Any) -> None:
+        """Change fields of this member's record."""
         if self.me is None:
             raise LeaseLost("this node has not joined")
-        self.me = msgspec.structs.replace(self.me, state=state)
+        self.me = msgspec.structs.replace(self.me, **fields)
         if self._lease is not None:
             await self._write(self.me, self._lease)
 
@@ -97,7 +119,18 @@ class Membership:
 
     async def evict(self, member: Member) -> None:
         """Delete the record of a member that is known to be dead, without waiting for its lease to expire."""
+        held = await self._store.get(self._name_key) if self._name_key else None
+        if held is not None and _decode(held.value).id == member.id:
+            with suppress(Conflict):
+                await self._store.commit(Commit((), (held.key,), (Check(held.key, held.version),)))
         await self._store.commit(Commit((), (self._prefix + member.id,)))
+
+    async def get(self, id_: str) -> Member:
+        """Return a member as the Store has it now. Raises `NotFound`."""
+        entry = await self._store.get(self._prefix + id_)
+        if entry is None:
+            raise NotFound(f"{id_} is not a member")
+        return _decode(entry.value)
 
     async def is_member(self, id_: str) -> bool:
         """Return whether there is a record of a member. The view alone may not have the newest ones yet."""
@@ -114,13 +147,35 @@ class Membership:
 
     async def _enter(self, member: Member) -> StoreLease:
         lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
+        await self._claim_name(member, lease)
         await self._write(member, lease)
         return lease
+
+    async def _claim_name(self, member: Member, lease: StoreLease) -> None:
+        """Hold the name for as long as `lease` lives. Raises `AlreadyExists` if another node holds it."""
+        key, version = self._name_key, ABSENT
+        while key:
+            with suppress(Conflict):
+                put = Put(key, _encode(member), lease.id)
+                await self._store.commit(Commit((put,), (), (Check(key, version),)))
+                return
+            held = await self._store.get(key)
+            if held is not None and (holder := _decode(held.value)).id != member.id:
+                raise name_taken(holder, member.id)
+            version = version_of(held)  # The name is free again, or an earlier attempt has claimed it.
 
     async def _write(self, member: Member, lease: StoreLease) -> None:
         await self._store.commit(Commit((Put(self._prefix + member.id, _encode(member), lease.id),)))
 
     async def _stay(self) -> None:
+        try:
+            await self._renew()
+        except AlreadyExists as error:
+            _log.error("%s", error.message)
+            self._lease = None
+            self._on_replaced(error)
+
+    async def _renew(self) -> None:
         """Renew the lease, and enter the cluster again when it was lost."""
         assert self.me is not None  # noqa: S101 - the node has joined
         while True:
@@ -143,6 +198,7 @@ class Membership:
         key, record = self._prefix + member.id, _encode(member)
         entry = await self._store.get(key)
         if entry is None or entry.value != record:
+            await self._claim_name(member, lease)
             put, check = Put(key, record, lease.id), Check(key, version_of(entry))
             await self._store.commit(Commit((put,), (), (check,)))
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ..context import CURRENT, Call, Metadata
+from ..errors import CoterieError, Outcome, Unavailable
 from ..ports import Clock, Entropy
 from ..runtime import Block, NodeConfig, Observer, Ports, Runtime
+from ..runtime.addresses import advertised_http
 from ..services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
 from ..telemetry import Family, gauge
 from ..topics import Subscription, Topic
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
     from ..gateway import HttpServer
 
 __all__ = ["Node"]
+
+_SHUTDOWN_DELAY_S = 8.0
+"""By default, HAProxy takes a server out after three failed checks that are two seconds apart."""
 
 
 class Node:
@@ -55,6 +60,9 @@ class Node:
         self._started = False
         self._draining = False
         self._closed = False
+        self._failure: CoterieError | None = None
+        self._failed = asyncio.Event()
+        self._closing: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Open the engine, start the services, join the cluster and serve.
@@ -73,6 +81,7 @@ class Node:
         )
         runtime = self.runtime = await self._stack.enter_async_context(opening)
         self._started = True
+        runtime.fail = self._fail
         try:
             self._began_s = runtime.ports.clock.monotonic()
             runtime.control.answer("facts", self.facts)
@@ -94,22 +103,51 @@ class Node:
         self._http = HttpServer(self, config, clock=self.clock, runtime=self.runtime)
         await self._http.start()
         self._stack.push_async_callback(self._http.close)
-        self.runtime.http_address = f"{'https' if config.certificate else 'http'}://{self._http.address}"
+        address = advertised_http(self._http.address, self.config.advertise)
+        self.runtime.http_address = f"{'https' if config.certificate else 'http'}://{address}"
 
     async def drain(self, timeout_s: float | None = None) -> int:
-        """Take nothing new, finish what was accepted, and return how many calls were not finished in time."""
+        """Finish what was accepted, and return how many calls were not finished in time.
+
+        `/readyz` says 503 at once. The node works as usual during the shutdown delay, so that load balancers
+        have time to notice. The delay counts towards `timeout_s`.
+        """
         if self._draining or not self._started:
             return self.pending
         self._draining = True
         timeout_s = self.config.drain_s if timeout_s is None else timeout_s
         deadline = self.clock.monotonic() + timeout_s
-        await self.runtime.retire(timeout_s)
-        left_s = max(0.0, deadline - self.clock.monotonic())
+
+        def left_s() -> float:
+            return max(0.0, deadline - self.clock.monotonic())
+
+        if self._http is not None:
+            self._http.end_keep_alive()
+            delay_s = self.config.shutdown_delay_s
+            if delay_s is None:
+                delay_s = min(_SHUTDOWN_DELAY_S, timeout_s / 2) if self._http.load_balanced else 0.0
+            await asyncio.sleep(min(delay_s, timeout_s))
+        await self.runtime.retire(left_s())
         if self._http is None:
-            await self.runtime.drain(left_s)
+            await self.runtime.drain(left_s())
         else:
-            await asyncio.gather(self.runtime.drain(left_s), self._http.drain(left_s))
+            await asyncio.gather(self.runtime.drain(left_s()), self._http.finish_requests(left_s()))
+            await self._http.drain(left_s())
         return self.pending
+
+    async def wait_failed(self) -> NoReturn:
+        """Wait until the node has shut itself down, and raise the reason.
+
+        That is `AlreadyExists`: another node took its name while it was cut off from the Store.
+        """
+        await self._failed.wait()
+        assert self._failure is not None  # noqa: S101 - it is set before the event
+        raise self._failure
+
+    def _fail(self, error: CoterieError) -> None:
+        self._failure = error
+        self._closing = asyncio.create_task(self.close())
+        self._closing.add_done_callback(lambda _: self._failed.set())
 
     async def close(self) -> None:
         """Leave the cluster and release everything. Idempotent."""
@@ -218,12 +256,16 @@ class Node:
 
     @property
     def _dispatcher(self) -> Dispatcher:
+        if self._failure is not None:  # The server that a node is mounted in keeps running.
+            raise Unavailable(self._failure.message, outcome=Outcome.NOT_APPLIED)
         dispatcher = self.runtime.block(ServiceBlock).dispatcher
         assert dispatcher is not None  # noqa: S101 - the gateway starts after it
         return dispatcher
 
     def ready(self) -> Sequence[str]:
         """Return why the node should get no traffic now: empty when it is ready."""
+        if self._failure is not None:
+            return [self._failure.message]
         if self._draining or self._closed:
             return ["the node is draining"]
         return self.runtime.not_ready()

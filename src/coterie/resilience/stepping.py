@@ -12,10 +12,16 @@ __all__ = ["resume", "within"]
 T = TypeVar("T")
 
 
-async def within(work: Coroutine[Any, Any, T], until: float | None, late: Callable[[], Exception]) -> T:
+async def within(
+    work: Coroutine[Any, Any, T],
+    until: float | None,
+    late: Callable[[], Exception],
+    waiting: dict[asyncio.Timeout, None] | None = None,
+) -> T:
     """Return the result of `work`; cancel it at `until`, a time of the loop's clock, and raise `late()`.
 
-    A `TimeoutError` that `work` itself raises is passed on. None is for any time.
+    A `TimeoutError` that `work` itself raises is passed on. None is for any time. While `work` is
+    suspended, its timeout is in `waiting`, where others can reschedule it.
     """
     try:
         awaited = work.send(None)
@@ -23,6 +29,8 @@ async def within(work: Coroutine[Any, Any, T], until: float | None, late: Callab
         result: T = stop.value
         return result
     scope = asyncio.timeout_at(until)
+    if waiting is not None:
+        waiting[scope] = None
     try:
         async with scope:
             return await resume(work, awaited)
@@ -30,6 +38,9 @@ async def within(work: Coroutine[Any, Any, T], until: float | None, late: Callab
         if scope.expired():
             raise late() from None
         raise
+    finally:
+        if waiting is not None:
+            del waiting[scope]
 
 
 @coroutine

@@ -20,6 +20,7 @@ from ..engines import DEFAULT_URL, all_engines, find_engine
 from ..errors import InvalidConfiguration, most_similar
 from ..ports import mask_url
 from ..ports.engine import RotatingUrl
+from .addresses import parse_advertise
 
 if TYPE_CHECKING:
     from .secrets import Secret
@@ -44,7 +45,9 @@ class NodeConfig:
     wire: str = field(default="", repr=False)
     """The URL of NATS servers that carry the calls between nodes; empty for straight from node to node."""
     listen: str = "127.0.0.1:0"
-    """Where other nodes reach this one: `host:port` (port 0 for any free one) or `unix:/path`."""
+    """Where the node listens for other nodes: `host:port` (port 0 for any free one) or `unix:/path`."""
+    advertise: str = ""
+    """The `host` or `host:port` that other nodes connect to, if it differs from `listen`."""
     http: str = "127.0.0.1:8000"
     """Where the HTTP gateway listens, or `off`."""
     data: str = ".coterie"
@@ -65,8 +68,10 @@ class NodeConfig:
     """How long a silent node stays a member and keeps its locks, in seconds; 0 for what the engine needs."""
     gossip_s: float = 0.5
     """How often nodes ask each other whether they live, in seconds; 0 for never."""
-    drain_s: float = 30.0
+    drain_s: float = 20.0
     """How long a node that was told to stop waits for what it accepted, in seconds."""
+    shutdown_delay_s: float | None = None
+    """For how many seconds of `drain_s` it still takes requests; by default 8 behind a load balancer."""
     replies_s: float = 86400.0
     """How long the replies of idempotent calls are kept at least, in seconds."""
     runs_s: float = 7 * 86400.0
@@ -89,6 +94,7 @@ class NodeConfig:
             _check_address(name, getattr(self, name), off=name == "http")
         self._check_urls()
         self._check_tls()
+        self._check_deployment()
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:
             raise InvalidConfiguration(
                 f"a node's name must have at most 64 printable characters, no space and no slash, "
@@ -102,8 +108,6 @@ class NodeConfig:
             raise InvalidConfiguration(
                 f"gossip_s must be between 0.02 and 3600 seconds, or 0, not {self.gossip_s}"
             )
-        if not 0 <= self.drain_s <= 86400:
-            raise InvalidConfiguration(f"drain_s must be between 0 and 86400 seconds, not {self.drain_s}")
         if not 3600 <= self.runs_s <= 86400 * 366:
             raise InvalidConfiguration(
                 f"runs_s must be between 3600 and {86400 * 366} seconds (366 days), not {self.runs_s}"
@@ -126,6 +130,19 @@ class NodeConfig:
             raise InvalidConfiguration(
                 "certificates, ca and tls=always have no effect together with wire or tls=mesh",
                 hint="remove one side; calls over NATS are encrypted with a natss:// URL",
+            )
+
+    def _check_deployment(self) -> None:
+        if self.advertise:
+            parse_advertise(self.advertise)
+            if self.listen.startswith(("unix:", "memory:")):
+                raise InvalidConfiguration("advertise only applies to nodes that listen on a TCP port")
+        if not 0 <= self.drain_s <= 86400:
+            raise InvalidConfiguration(f"drain_s must be between 0 and 86400 seconds, not {self.drain_s}")
+        if self.shutdown_delay_s and not 0 < self.shutdown_delay_s < self.drain_s:
+            raise InvalidConfiguration(
+                f"shutdown_delay_s must be at least 0 and less than drain_s ({self.drain_s:g}), "
+                f"not {self.shutdown_delay_s}"
             )
 
     def _check_urls(self) -> None:
@@ -209,7 +226,7 @@ SOURCES = tuple(f"{name}_{kind}" for name in (*_URLS, *sorted(_SECRETS)) for kin
 """Further keys of the file, and variables, that say where to get a setting that may hold a secret."""
 
 OPTIONS: Mapping[str, Option] = {
-    each.name: Option(each.name, float if each.type == "float" else str, each.name in _SECRETS)
+    each.name: Option(each.name, float if "float" in str(each.type) else str, each.name in _SECRETS)
     for each in fields(NodeConfig)
     if each.name not in {*_TABLES, "secrets"}
 }
@@ -293,6 +310,8 @@ def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
 
 def _parsed(setting: Setting) -> Setting:
     option = setting.option
+    if setting.value is None:
+        return setting
     if not isinstance(setting.value, str) and option.parse is str:
         given = "a secret number" if option.secret else repr(setting.value)
         raise InvalidConfiguration(f"{option.name} must be text, not {given} [{setting.source}]")

@@ -88,6 +88,8 @@ class Runtime:
         """A fingerprint of the type of each topic."""
         self.pending: Callable[[], int] = lambda: 0
         """Returns how many calls it is answering."""
+        self.fail: Callable[[CoterieError], None] = lambda _error: None
+        """Shuts the node down because it must not continue."""
         self.bindings: dict[object, Any] = {}
         """What handles and blocks find here: by declaration, or by type."""
         self.call: Call = Call(self.name, self.bindings)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
@@ -14,6 +15,7 @@ from ..ports.store import Entry
 from ..ports.wire import Listener
 from ..resilience import Balancer, Local
 from ..runtime import Block, Kind, NodeConfig, Observer, PolicyEvent, PolicyEventKind, Runtime
+from ..runtime.addresses import advertised
 from ..telemetry import Counter, Family
 from .admission import Admissions
 from .binding import ServiceBinding
@@ -28,6 +30,9 @@ from .policies import Policies
 from .spec import ServiceSpec
 
 __all__ = ["PolicyMetrics", "ServiceBlock"]
+
+_STREAM_GRACE_S = 5.0
+"""How long a draining node lets streams run before it ends them."""
 
 
 class PolicyMetrics(Observer):
@@ -71,6 +76,7 @@ class ServiceBlock(Block):
         self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
         self._bindings: list[ServiceBinding] = []
         self._listener: Listener | None = None
+        self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
         runtime.pending = lambda: self.pending
 
@@ -143,7 +149,8 @@ class ServiceBlock(Block):
         if (guard := runtime.bindings.get(Export)) is not None:
             handlers = guard(handlers)
         self._listener = await runtime.ports.wire.listen(runtime.config.wire_address, handlers)
-        runtime.address = self._listener.address
+        bound = self._listener.address
+        runtime.address = bound if runtime.config.wire else advertised(bound, runtime.config.advertise)
         runtime.services = tuple(sorted(services))
 
     async def _instance(self, spec: ServiceSpec) -> object:
@@ -160,6 +167,9 @@ class ServiceBlock(Block):
     async def drain(self, timeout_s: float) -> None:
         monotonic = self.runtime.ports.clock.monotonic
         deadline = monotonic() + timeout_s
+        if self.dispatcher is not None:
+            grace_s = min(_STREAM_GRACE_S, timeout_s / 2)
+            self._cutoff = asyncio.get_running_loop().call_later(grace_s, self.dispatcher.cutoff.end)
         if self._listener is not None:
             await self._listener.drain(timeout_s)
         await self.ledger.drain(max(0.0, deadline - monotonic()))
@@ -168,6 +178,8 @@ class ServiceBlock(Block):
         await self.ledger.release()
 
     async def close(self) -> None:
+        if self._cutoff is not None:
+            self._cutoff.cancel()
         if self._listener is not None:
             await self._listener.close()
         await self.ledger.close()

@@ -33,7 +33,7 @@ from ..runtime import Control, Execution, Operations, PolicyEvent, PolicyEventKi
 from ..telemetry import LATENCY_BUCKETS_S, Distribution, Family, Sample
 from .admission import Admissions
 from .ledger import ReplyLedger
-from .outcomes import correct_outcome, too_late
+from .outcomes import StreamCutoff, correct_outcome, too_late
 from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ServiceSpec
 
@@ -146,6 +146,7 @@ class Dispatcher:
             self._host(spec, instances[spec.name], admissions or Admissions())
         self._unary: dict[str, Accepted] = {}
         self._streams: dict[str, Accepted] = {}
+        self.cutoff: StreamCutoff = StreamCutoff()
 
     def _host(self, spec: ServiceSpec, instance: object, admissions: Admissions) -> None:
         of_service = self._limiter(spec.name, admissions.of_service(spec).value)
@@ -253,7 +254,7 @@ class Dispatcher:
 
         Raises what the method raises, and `DeadlineExceeded` at `until`, a time of the loop's clock.
         """
-        statistics, late = hosted.statistics, partial(too_late, hosted.spec, Outcome.UNKNOWN)
+        statistics = hosted.statistics
         began = self._time()
         statistics.began += 1
         try:
@@ -262,12 +263,7 @@ class Dispatcher:
                     # A generator runs in the context of the code that asks for the next item.
                     token = _set_current(here)
                     try:
-                        following = anext(items)
-                        if until is None:
-                            item = await following
-                        else:
-                            item = await within(following, until, late)
-                        item = finish(item)
+                        item = finish(await self.cutoff.next(items, hosted.spec, until))
                     except StopAsyncIteration:
                         return
                     finally:

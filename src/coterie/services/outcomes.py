@@ -2,14 +2,49 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable
+from typing import Any
+
 from ..context import Call
-from ..errors import CoterieError, DeadlineExceeded, Outcome
+from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ..resilience.stepping import within
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
-__all__ = ["correct_outcome", "too_late"]
+__all__ = ["StreamCutoff", "correct_outcome", "too_late"]
 
 _OURS = __name__.partition(".")[0] + "."
+
+
+class StreamCutoff:
+    """Ends the streams of a node that shuts down, with an error that tells their readers to reconnect."""
+
+    def __init__(self) -> None:
+        self._ended = False
+        self._waiting: dict[asyncio.Timeout, None] = {}
+
+    def next(
+        self, items: AsyncGenerator[Any, None], method: MethodSpec, until: float | None
+    ) -> Awaitable[Any]:
+        """Wait for the next item. Raises `DeadlineExceeded` at `until`, and `Unavailable` after `end`."""
+        if self._ended:
+            raise self._error(method)
+        return within(items.asend(None), until, lambda: self._error(method), self._waiting)
+
+    def end(self) -> None:
+        """End all streams, including those that are waiting for an item."""
+        self._ended = True
+        for timeout in self._waiting:
+            if not timeout.expired():
+                timeout.reschedule(0)
+
+    def _error(self, method: MethodSpec) -> Exception:
+        if self._ended:
+            return Unavailable(
+                f"the node that streams {method.target} is shutting down", hint="call it again"
+            )
+        return too_late(method, Outcome.UNKNOWN)
 
 
 def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:

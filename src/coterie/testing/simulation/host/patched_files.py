@@ -56,6 +56,8 @@ def _open(here: Environment, original: Any, file: Any, mode: str = "r", *args: A
         file = options.pop("opener")(file, open_flags(mode))
     if isinstance(file, int):
         return (original if file < FIRST_FD else files.open)(file, mode, *args, **options)
+    if os.fsdecode(file) == "/proc/sys/kernel/random/boot_id":
+        raise os_error(errno.ENOENT)  # With it, a seed would not give the same universe on another machine.
     if _is_device(file) or (set(mode) <= set("rbt") and _is_real(files, files.locate(file))):
         return original(file, mode, *args, **options)
     return files.open(file, mode, *args, **options)
