@@ -266,6 +266,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         try:
             self.respond({"status": problem.status, "headers": headers}, body)
         except h11.LocalProtocolError:  # A response has begun, or the request was HEAD, which takes no body.
+            if self._request is not None:
+                self._request.finish()
             self.hang_up()
 
     def _close(self) -> None:

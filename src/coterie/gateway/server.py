@@ -8,6 +8,7 @@ import ipaddress
 import math
 import selectors
 import socket
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -191,7 +192,8 @@ class HttpServer:
             return
         with selectors.DefaultSelector() as selector:
             for listening in self._server.sockets:
-                selector.register(listening.fileno(), selectors.EVENT_READ)
+                with suppress(OSError):  # The kernel does not know the sockets of a simulated host.
+                    selector.register(listening.fileno(), selectors.EVENT_READ)
             quiet = 0
             for _ in range(_BACKLOG_ROUNDS):
                 # The loop needs a few rounds to accept a connection and to make its protocol.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 
 import pytest
@@ -43,7 +44,12 @@ def test_each_node_of_up_advertises_its_own_port(first: str, second: str) -> Non
     assert node_config("shop", NodeConfig(advertise=first), 1).advertise == second
 
 
-async def test_a_name_is_resolved_for_each_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_is_resolved_for_each_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # uvloop resolves names in C.
+        runner.run(move_a_node(monkeypatch))
+
+
+async def move_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
     app, port, dns, resolve = App("moving"), "0", {}, socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, *rest: resolve(dns.get(host, host), *rest))
     async with connect(app, engine="memory:") as caller:
