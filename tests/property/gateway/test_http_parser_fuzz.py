@@ -33,8 +33,10 @@ REQUESTS = [
     b"POST /Shop/count HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n",
     b"HEAD http://localhost/healthz?a=%20 HTTP/1.1\r\nHost: localhost\r\n\r\n",
     b"OPTIONS * HTTP/1.0\r\n\r\n",
-    b"GET /topics/a HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
-    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n",
+    (
+        b"GET /topics/a HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
+        b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    ),
 ]
 HEADERS = (
     b"Content-Length: 5|Transfer-Encoding: chunked|Expect: 100-continue|Connection: close|Upgrade: h2c|"
