@@ -75,6 +75,12 @@ class Transport(asyncio.Transport):
 
     def write(self, data: Any = None) -> None: ...
 
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return default
+
+    def can_write_eof(self) -> bool:
+        return True
+
     abort = write_eof = close
     pause_reading = resume_reading = write
 
@@ -188,8 +194,8 @@ async def fuzz(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) -> None
     assert min(compared, fuzzer.statuses[200], fuzzer.shared.malformed) > inputs / 50
 
 
-async def test_mutated_requests_do_no_harm(caplog: pytest.LogCaptureFixture) -> None:
-    await fuzz(INPUTS, SEED, caplog)
+def test_mutated_requests_do_no_harm(caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(fuzz(INPUTS, SEED, caplog))  # Async tests have a time limit that cannot be lifted.
 
 
 async def test_a_broken_parser_is_caught(
