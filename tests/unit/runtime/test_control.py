@@ -29,10 +29,10 @@ class Answering:
 async def test_an_answer_comes_back_with_its_type() -> None:
     control = Control()
     control.answer("suspects", lambda: ["a", "b"])
-    answer = control.reply("_node.suspects")
+    answer = await control.reply("_node.suspects", b"")
     assert answer is not None
     assert await ask(Answering(answer), "suspects", list[str], timeout_s=1) == ["a", "b"]  # type: ignore[arg-type]
-    assert control.reply("_node.other") is None
+    assert await control.reply("_node.other", b"") is None
 
 
 @pytest.mark.parametrize(

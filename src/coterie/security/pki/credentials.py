@@ -149,7 +149,7 @@ class KeyCredentials(NodeCredentials):
         if keys != self.keys:
             self.keys = keys
             if self.current is not None:
-                self.current = self._load()
+                self.current: Contexts | None = self._load()
                 self.notify()
 
 
