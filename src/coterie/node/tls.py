@@ -19,7 +19,7 @@ class TlsBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self.credentials = cast("NodeCredentials", runtime.ports.credentials)
+        self.credentials: NodeCredentials = cast("NodeCredentials", runtime.ports.credentials)
         self.credentials.registered_at = self._registered_at
 
     def _registered_at(self, address: str) -> list[str]:

@@ -31,7 +31,7 @@ class CallingConnection(Calling, TcpConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self.tls = self._channel.start_tls(self)
+        self.tls: TlsStream | None = self._channel.start_tls(self)
         if self.tls is None:
             self._say_hello(self.limits.keys())
         else:

@@ -57,7 +57,7 @@ class AcceptedConnection(Answering, TcpConnection):
     def _choose_handshake(self, *, tls: bool) -> None:
         config = self.listener.config
         if tls and config.credentials is not None:
-            self.tls = TlsStream(config.credentials, self.write)
+            self.tls: TlsStream | None = TlsStream(config.credentials, self.write)
             self._handshake = ListenerHandshake("", self._nonce)
         elif config.needs_tls(local=self._local):
             raise PermissionDenied(
@@ -98,7 +98,7 @@ class AcceptedConnection(Answering, TcpConnection):
         self.settled: bool = True
         self.listener.end_handshake(self)
         if self.tls is not None and self.tls.peer is not None:
-            self.identity = self.tls.peer.identity
+            self.identity: str = self.tls.peer.identity
             self.tls.set_name(self._nonce)
         if self.listener.draining:
             self.say_goodbye()

@@ -8,7 +8,7 @@ from contextlib import suppress
 from math import inf
 
 from ...errors import PermissionDenied
-from ...ports.tls import Certificate, Credentials
+from ...ports.tls import Certificate, Contexts, Credentials
 
 __all__ = ["HANDSHAKE_RECORD", "TlsStream"]
 
@@ -47,17 +47,19 @@ class TlsStream:
         session: ssl.SSLSession | None = None,
     ) -> None:
         self.credentials = credentials
-        self.contexts = credentials.contexts()
+        self.contexts: Contexts = credentials.contexts()
         self.peer: Certificate | None = None
         """The peer's certificate, once the handshake is complete."""
-        self.name = b""
+        self.name: bytes = b""
         """What both ends call the connection in `Extend`."""
         self._write = write
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._address = address
         self._trusted_until = inf
         context = self.contexts.client if address else self.contexts.server
-        self.ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=not address, session=session)
+        self.ssl: ssl.SSLObject = context.wrap_bio(
+            self._incoming, self._outgoing, server_side=not address, session=session
+        )
 
     def receive(self, data: bytes) -> bytes:
         """Return the plaintext that `data` completes. Raises `PermissionDenied`."""

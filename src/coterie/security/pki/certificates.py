@@ -18,10 +18,10 @@ try:
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
     from cryptography.x509.oid import ExtendedKeyUsageOID
-except ModuleNotFoundError as missing:
+except ModuleNotFoundError as _missing:
     raise InvalidConfiguration(
         "TLS between nodes needs the package cryptography", hint="pip install 'coterie[security]'"
-    ) from missing
+    ) from _missing
 
 __all__ = [
     "ROOT_PREFIX",

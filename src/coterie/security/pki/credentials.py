@@ -49,7 +49,7 @@ def utc(seconds: float) -> str:
 class NodeCredentials:
     """Implements the port `Credentials`. `peers` are shell-style patterns of further identities to accept."""
 
-    from_key = False
+    from_key: bool = False
     verify_flags: ClassVar[int] = ssl.VERIFY_X509_PARTIAL_CHAIN
 
     def __init__(self, identity: str, peers: Sequence[str], clock: Clock) -> None:
@@ -128,7 +128,8 @@ class NodeCredentials:
 class KeyCredentials(NodeCredentials):
     """A certificate that the node issues to itself, under a root that is derived from the cluster key."""
 
-    from_key = True
+    from_key: bool = True
+    current: Contexts | None
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
         super().__init__(node_identity(DEFAULT_CLUSTER, app, name), ("*",), clock)
@@ -155,6 +156,10 @@ class KeyCredentials(NodeCredentials):
 
 class FileCredentials(NodeCredentials):
     """A chain, its key and the trusted roots, in a directory. Raises `InvalidConfiguration`."""
+
+    chain: bytes
+    roots: bytes
+    current: Contexts | None
 
     def __init__(self, directory: Path, peers: Sequence[str] = (), *, clock: Clock) -> None:
         from .certificates import parse_pem

@@ -73,7 +73,7 @@ class Trust:
     """The denied identities and the current roots, kept up to date from a watch of `prefix`."""
 
     def __init__(self, app: str) -> None:
-        self.prefix = f"{app}/ca/trust/"
+        self.prefix: str = f"{app}/ca/trust/"
         self.denied: set[str] = set()
         self.roots: set[str] = set()
         """Fingerprints. They only prompt a renewal, and make no root trusted."""
@@ -93,7 +93,7 @@ class Enrollment:
     """The CA's entries in the Store of one app."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self.audit = AuditLog(runtime)
+        self.audit: AuditLog = AuditLog(runtime)
         self._store = runtime.ports.store
         self._app = runtime.app.name
         self._prefix = f"{self._app}/ca/"
