@@ -45,7 +45,9 @@ class Hosts:
         return done.stdout
 
     def call(self, host: str, *words: str) -> int:
-        return json.loads(self.ask(host, "call", "Work.do", '{"mark": "x"}', "--json", *words))
+        return json.loads(
+            self.ask(host, "call", "Work.do", '{"mark": "x"}', "--json", "--timeout", "120", *words)
+        )
 
 
 @pytest.fixture
