@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from ..errors import PermissionDenied
 from .config import GatewayConfig
 from .exchange import Exchange, ResponseHeaders
+from .guard import RequestGuard
 from .problems import HttpError
 from .request import Headers
 
@@ -69,6 +70,12 @@ class Access:
 
         Without principals, whoever is let in may do everything.
         """
+
+    async def check_revocation(self, exchange: Exchange) -> None:
+        """Raise a 401 if the request's API key or session has been revoked."""
+
+    def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
+        """End a stream once its API key or session is revoked, or the Store cannot confirm it."""
 
     async def ticket_keys(self) -> tuple[str, ...]:
         """Return the keys that tickets may be signed with. The first signs new ones."""

@@ -59,7 +59,7 @@ def create_asgi(
     with `clock`, or else with the event loop's, which may be a thousand times coarser. The backend's
     `runtime` is needed if the configuration has principals.
     """
-    return Gateway(backend, config or GatewayConfig(), clock, runtime)
+    return Gateway(backend, config or GatewayConfig(), clock, runtime, mounted=True)
 
 
 class Gateway:
@@ -71,11 +71,13 @@ class Gateway:
         config: GatewayConfig,
         clock: Clock | None = None,
         runtime: Runtime | None = None,
+        *,
+        mounted: bool = False,
     ) -> None:
         self._backend = backend
         self._monotonic = _loop_time if clock is None else clock.monotonic
         self._config = config
-        self._access = _access(config, runtime)
+        self._access = _access(config, runtime, mounted=mounted)
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
             for service in backend.services.values()
@@ -185,6 +187,7 @@ class Gateway:
         given = arguments(method, headers, body)
         guard.called(timeout_s, watch_now=method.streaming)
         if method.streaming:
+            self._access.watch_revocation(exchange, guard)
             items = self._backend.stream(method, given, timeout_s=timeout_s, metadata=call_metadata)
             await send_stream(exchange, method, items)
             return
@@ -251,8 +254,17 @@ class Gateway:
             self._latency.observe(labels, seconds)
 
 
-def _access(config: GatewayConfig, runtime: Runtime | None) -> Access:
-    if not config.has_principals:
+def _access(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) -> Access:
+    has_rules = runtime is not None and bool(runtime.app.rules)
+    # Another server may listen on any address. Without a token, strangers would count as the app itself.
+    exposed = mounted and has_rules and not config.token
+    if not config.has_principals and not exposed:
+        if has_rules:
+            logger.warning(
+                "the app's rules do not apply over HTTP: %s may call every method. "
+                "To enforce them, set api_keys, oidc, login or client_ca in [gateway]",
+                "whoever has the http_token" if config.token else "every local program, including a proxy,",
+            )
         return Access(config, runtime)
     if runtime is None:
         raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..context import Principal
@@ -16,6 +17,7 @@ from ..security.permission_block import PermissionBlock
 from .access import OPEN_PATHS, Access, check_same_site, unauthorized
 from .config import GatewayConfig
 from .exchange import PEER, Exchange
+from .guard import RequestGuard
 from .login import SESSION, Login, cookie
 from .problems import HttpError
 
@@ -45,6 +47,7 @@ class AuthenticatingAccess(Access):
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
         self._login = Login(runtime, config, self._issuer) if config.login else None
         self._ticket_key = ""
+        self._recheck_s = config.heartbeat_s
 
     async def check(self, exchange: Exchange) -> bool:
         if self._answers_preflight(exchange):
@@ -83,6 +86,7 @@ class AuthenticatingAccess(Access):
         elif token.startswith("ck_") and self._keys is not None:
             key = await self._keys.verify(token)
             exchange.principal, exchange.expires = key.principal, key.expires
+            exchange.credential = self._keys.place(key)
         elif self._issuer is not None:
             exchange.principal, exchange.expires = await self._issuer.authenticate(token)
         else:
@@ -94,6 +98,7 @@ class AuthenticatingAccess(Access):
             with suppress(PermissionDenied):  # Without a session, the user is asked to log in again.
                 session = await self._login.sessions.verify(text)
                 exchange.principal, exchange.expires = session.principal, session.expires
+                exchange.credential = self._login.sessions.place(session)
         elif certificate := exchange.scope.get(PEER):
             exchange.expires = ssl.cert_time_to_seconds(certificate["notAfter"])
             if self._runtime.ports.clock.time() >= exchange.expires:  # TLS checks that only once.
@@ -114,6 +119,14 @@ class AuthenticatingAccess(Access):
                 login = (b"location", f"{exchange.root}/login".encode())
                 raise HttpError(303, "this needs a login", headers=[login]) from None
             raise unauthorized("this needs a token", b"Bearer") from None
+
+    async def check_revocation(self, exchange: Exchange) -> None:
+        if exchange.credential and await self._runtime.ports.store.get(exchange.credential) is None:
+            raise unauthorized("the API key or session was revoked", b'Bearer error="invalid_token"')
+
+    def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:
+        if exchange.credential:
+            guard.keep_checking(partial(self.check_revocation, exchange), self._recheck_s)
 
     async def ticket_keys(self) -> tuple[str, ...]:
         """Combine each token with a random key from the Store, since the nodes may have no token."""

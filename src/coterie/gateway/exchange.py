@@ -43,6 +43,7 @@ class Exchange:
     __slots__ = (
         "_lock",
         "_send",
+        "credential",
         "expires",
         "extra",
         "headers",
@@ -71,6 +72,8 @@ class Exchange:
         """Who sent it, once `Access` has checked it; None for the app itself."""
         self.expires: float = math.inf
         """When its credential expires, in seconds since 1970."""
+        self.credential: str = ""
+        """Where the Store keeps its API key or session; empty if its credential cannot be revoked."""
         self.status: int = 0
         """The status that was sent; 0 before that."""
         self.stream: StreamFormat | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Self
 
@@ -35,6 +36,7 @@ class RequestGuard:
     __slots__ = (
         "_body_timeout_s",
         "_cancelling",
+        "_checker",
         "_reason",
         "_receive",
         "_slow",
@@ -49,7 +51,8 @@ class RequestGuard:
         self._body_timeout_s = body_timeout_s
         self._timeout_s: float | None = None
         self._slow = False
-        self._reason: _Reason | None = None
+        self._reason: _Reason | Exception | None = None
+        self._checker: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
@@ -87,6 +90,21 @@ class RequestGuard:
         self._timer.cancel()
         if self._watcher is not None:
             self._watcher.cancel()
+        if self._checker is not None:
+            self._checker.cancel()
+
+    def keep_checking(self, check: Callable[[], Awaitable[None]], every_s: float) -> None:
+        """Call `check` regularly until the call has ended. If it raises, the request ends with its error."""
+
+        async def repeat() -> None:
+            try:
+                while True:
+                    await asyncio.sleep(every_s)
+                    await check()
+            except Exception as error:  # noqa: BLE001 - raised in the request's task
+                self._cancel(error)
+
+        self._checker = asyncio.create_task(repeat())
 
     def close(self) -> None:
         """Cancel the request because the server closes."""
@@ -110,13 +128,15 @@ class RequestGuard:
             pass
         self._cancel(_Reason.DISCONNECTED)
 
-    def _cancel(self, reason: _Reason) -> None:
+    def _cancel(self, reason: _Reason | Exception) -> None:
         if self._reason is None:
             self._reason = reason
             self._task.cancel()
 
     def _error(self) -> Exception:
         match self._reason:
+            case Exception():
+                return self._reason
             case _Reason.SLOW_BODY:
                 return HttpError(
                     408,

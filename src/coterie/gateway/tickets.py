@@ -23,6 +23,8 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     key: str | None
     expires: float
     tenant: str = ""
+    credential: str = ""
+    """That of the request for the ticket. Revoking it revokes the ticket."""
 
     def signed(self, token: str) -> str:
         """Return the ticket as text that is safe in a URL."""

@@ -108,7 +108,12 @@ class TopicStreams:
         key, seconds = query.get("key"), self._config.stream_timeout_s
         if "ticket" in query:
             ticket = Ticket.verified(query["ticket"], await self._access.ticket_keys(), name, self._time())
-            tenant = ticket.tenant
+            tenant, exchange.credential = ticket.tenant, ticket.credential
+            try:
+                await self._access.check_revocation(exchange)
+            except Unavailable:
+                await exchange.start_stream(SSE)  # After a 503, `EventSource` would never reconnect.
+                raise
             seconds = min(seconds, ticket.expires - self._time())
             if ticket.key is not None:
                 if key not in {None, ticket.key}:
@@ -148,7 +153,7 @@ class TopicStreams:
         key = None if asked.key is msgspec.UNSET else asked.key
         self._access.authorize(exchange, "subscribe", topic.name, key or "")
         ttl_s = min(asked.ttl_s, exchange.expires - self._time())
-        claims = Ticket(topic.name, key, self._time() + ttl_s, _tenant(exchange, topic))
+        claims = Ticket(topic.name, key, self._time() + ttl_s, _tenant(exchange, topic), exchange.credential)
         ticket = claims.signed((await self._access.ticket_keys())[0])
         answer = msgspec.json.encode({"ticket": ticket, "ttl_s": ttl_s})
         await exchange.respond(200, [*JSON, (b"cache-control", b"no-store")], answer)
@@ -167,6 +172,7 @@ class TopicStreams:
         if len(self.open) >= (limit := self._config.max_topic_streams):
             raise Overloaded(f"{limit} clients follow topics, which is the limit", hint="try again later")
         guard.called(wanted.seconds + self._config.stall_timeout_s, watch_now=True)
+        self._access.watch_revocation(exchange, guard)
         self.open.add(guard)
         try:
             with suppress(TimeoutError):

@@ -100,6 +100,7 @@ class MembershipBlock(Block):
                 zone=runtime.config.zone,
                 weight=runtime.config.weight,
                 identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
+                principals=True,
             )
         )
         self._background.run("checking this node's address", self._reachability.check)

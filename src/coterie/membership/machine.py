@@ -51,6 +51,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     weight: float = 1.0
     identity: str = ""
     """The name in its certificate, which callers expect at its address; empty if it has none."""
+    principals: bool = False
+    """Whether its version of Coterie knows principals. An older one runs every call as the app itself."""
 
 
 class EventKind(enum.StrEnum):

@@ -75,8 +75,11 @@ class Question(msgspec.Struct, frozen=True):
     action: Action
     target: str
     """`Shop.buy`, or the name of a map, a topic or a workflow."""
-    key: str
-    """The key of an entry or an event, or the id of a run. Empty if the operation covers many keys."""
+    key: str | None
+    """The key of an entry or an event, or the id of a run. None if the operation has none, or covers many.
+
+    It is never empty, so it cannot equal the name of an anonymous caller, or a missing tenant.
+    """
     arguments: Mapping[str, Any]
     """Those of a method or a workflow, by name. For a scan or a watch of a map: its `prefix`."""
 

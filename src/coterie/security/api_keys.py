@@ -81,6 +81,10 @@ class ApiKeys:
                 await self._store.commit(Commit((Put(entry.key, used),), (), unchanged))
         return key
 
+    def place(self, key: ApiKey) -> str:
+        """Return where the Store keeps a key until it is revoked. This is no secret."""
+        return self._prefix + key.id
+
     async def all(self) -> list[ApiKey]:
         """Return the keys that are not revoked, the oldest first."""
         entries = await read_all(self._store, self._prefix)

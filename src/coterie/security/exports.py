@@ -29,7 +29,8 @@ __all__ = ["FOR_TENANTS", "ExportBlock"]
 FOR_TENANTS = "coterie:tenants"
 """The permission of an app that is trusted to say which tenant it calls for."""
 _TARGET = re.compile(rf"([\w-]{{1,64}})>([\w-]{{1,64}})@({VERSION})/(.*)", re.ASCII | re.DOTALL)
-_IDENTITY = re.compile(r"spiffe://[^/]+/app/([^/]+)/node/[^/]+")
+_IDENTITY = re.compile(r"spiffe://[^/]+/app/([^/]+)/node/.*", re.DOTALL)
+"""It must match all that `.../node/*` in `tls_peers` admits: any other identity counts as a member."""
 
 
 class ExportBlock(Block):

@@ -105,7 +105,9 @@ class Permissions:
                 rule.who
             ) and MEMBERS not in rule.who:
                 self._deny(who, action, target, f"that needs {rule}")
-            if rule.when and not self._meets(rule.when, Question(who, action, target, key, arguments())):
+            if rule.when and not self._meets(
+                rule.when, Question(who, action, target, key or None, arguments())
+            ):
                 self._deny(who, action, target, "the condition of its rule is not met")
         if rule.audit and self._recorder is not None:
             self._recorder.used(who, action, target, key)

@@ -67,7 +67,7 @@ class ServiceBinding:
         for plan in self._plans.values():
             plan.managed = True
 
-    async def call(  # noqa: PLR0912 - each function call would make every call slower
+    async def call(  # noqa: C901, PLR0912 - each function call would make every call slower
         self,
         method: MethodSpec,
         args: tuple[Any, ...],
@@ -100,10 +100,12 @@ class ServiceBinding:
         router = plan.router
         if self._directory.serving is not router.directory:
             self._remote.refresh(router, now)
-        peer = router.only or router.choose(
-            (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
-        )
         metadata = None if here.metadata is None else _outgoing(here)
+        peer = None
+        if metadata is None or not self._remote.too_old(metadata):
+            peer = router.only or router.choose(
+                (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
+            )
         if peer is None:
             pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs))
             return await self._remote.run(pending)

@@ -131,6 +131,7 @@ class Remote:
         self._channels = channels
         self._errors = errors
         self._entropy = entropy
+        self._too_old: tuple[str, ...] = ()
         self._time = asyncio.get_running_loop().time
 
     async def run(self, call: Pending) -> Any:
@@ -194,7 +195,7 @@ class Remote:
             return reply
 
         def hedge() -> Coroutine[Any, Any, Any] | None:
-            other = self._other(plan, peer)
+            other = self._other(call, peer)
             if other is None:
                 return None
             plan.tell(PolicyEventKind.HEDGE, target=other.address)
@@ -213,10 +214,12 @@ class Remote:
             plan.router.outrun(peer, now, now - began)
         return reply
 
-    def _other(self, plan: MethodPlan, peer: Peer) -> Peer | None:
+    def _other(self, call: Pending, peer: Peer) -> Peer | None:
         """Return the endpoint of a hedge, or None if there is no other one or the budget is spent."""
-        now = self._time()
-        other = plan.router.choose((peer.address,), now=now, chance=self._entropy.random())
+        plan, now = call.plan, self._time()
+        self.refresh(plan.router, now)
+        avoided = (peer.address, *self.too_old(call.metadata))
+        other = plan.router.choose(avoided, now=now, chance=self._entropy.random())
         if other is not None and not plan.budget.spend(now):
             plan.router.unused(other, now, 0.0)
             return None
@@ -273,8 +276,7 @@ class Remote:
             raise error
         return pause_s
 
-    @staticmethod
-    def _ask_another(call: Pending, peer: Peer, refusal: Failure) -> bool:
+    def _ask_another(self, call: Pending, peer: Peer, refusal: Failure) -> bool:
         """Return whether there is an endpoint left to ask, after one did not know the method or an argument.
 
         While a program is upgraded, its nodes are of two versions. If all are of an old one, the call is made
@@ -282,7 +284,7 @@ class Remote:
         """
         call.tried.append(peer.address)
         call.count_attempt()
-        if len(set(call.tried)) < len(call.plan.router.endpoints):
+        if len({*call.tried, *self.too_old(call.metadata)}) < len(call.plan.router.endpoints):
             return True
         values, call.values = call.values, ()
         if not values or refusal.code != NotFound.code:
@@ -345,6 +347,11 @@ class Remote:
         if serving is not router.directory:
             router.directory = serving
             router.update(serving.get(self._service, ()), now)
+            self._too_old = tuple(each.address for each in router.endpoints if not each.principals)
+
+    def too_old(self, metadata: Metadata | None) -> tuple[str, ...]:
+        """Return the addresses that must not get a call, because they would ignore its principal."""
+        return () if metadata is None or metadata.principal is None else self._too_old
 
     async def find(self, call: Pending) -> Peer:
         """Return the endpoint for the next attempt.
@@ -355,11 +362,15 @@ class Remote:
         while True:
             now = self._time()
             self.refresh(router, now)
-            chosen = router.choose(call.tried, now=now, chance=self._entropy.random(), key=call.key)
+            too_old = self.too_old(call.metadata)
+            chosen = router.choose(
+                (*call.tried, *too_old), now=now, chance=self._entropy.random(), key=call.key
+            )
             if chosen is not None:
                 return chosen
             if now >= call.until:
-                raise self._no_endpoint(router.endpoints, call.unreachable)
+                why = f"{len(too_old)} run a version of Coterie without permissions" if too_old else ""
+                raise self._no_endpoint(router.endpoints, call.unreachable or why)
             call.tried.clear()  # All were tried: begin again after a pause, or when the directory changes.
             call.wait_s = min(call.wait_s * 2, _LOOK_AGAIN_S)
             await self._wait_changed(min(call.wait_s * (0.5 + self._entropy.random() / 2), call.until - now))
@@ -375,7 +386,7 @@ class Remote:
             self.refresh(router, now)
             chosen: list[Peer] = []
             while len(chosen) < count:
-                tried = [peer.address for peer in chosen]
+                tried = [*(peer.address for peer in chosen), *self.too_old(call.metadata)]
                 found = router.choose(tried, now=now, chance=self._entropy.random(), key=call.key)
                 if found is None:
                     break

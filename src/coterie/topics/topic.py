@@ -174,7 +174,8 @@ class Topic(Generic[E]):
         publisher = self.binding()
         if publisher.operations.authorizer is not None:
             self._authorized(outgoing)
-        id_ = tenant_prefix(self) + id if id and self.per_tenant else id
+        # Even in a shared topic, a tenant must not suppress another's event by using its id first.
+        id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
         await publisher.sender.publish(outgoing, id_, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
@@ -186,7 +187,8 @@ class Topic(Generic[E]):
         await publisher.sender.publish_many(records)
 
     def _authorized(self, record: Record) -> Record:
-        self.binding().operations.authorize("publish", self._ruled_as, record.key)
+        key = record.key.partition("/")[2] if self.per_tenant else record.key  # As the program gave it.
+        self.binding().operations.authorize("publish", self._ruled_as, key)
         return record
 
     @property

@@ -33,6 +33,11 @@ class Shop:
     async def echo(self, text: str = "") -> str:
         return text
 
+    @allow(CLERK)
+    async def wait(self) -> AsyncIterator[int]:
+        yield 1
+        await asyncio.Event().wait()
+
     async def private(self) -> None: ...
 
 

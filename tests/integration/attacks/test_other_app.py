@@ -31,7 +31,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.node import Node, NodeConfig
 from coterie.ports.wire import Failure
 from coterie.security.exports import ExportBlock, _Guard
-from coterie.security.pki.authority import Authority
+from coterie.security.pki.authority import Authority, host_key
 
 PARTNER = Role("partner")
 
@@ -125,6 +125,18 @@ async def test_nothing_else_is_reachable(company: Company) -> None:
     async with web.connect(config=company.config("blog")):
         with pytest.raises(PermissionDenied, match="app:blog"):
             await client.who()
+
+
+async def test_an_unusual_node_name_does_not_make_a_member(company: Company) -> None:
+    at, config = (await company.serve(billing())).runtime.address, company.config("web")
+    public, now = host_key(company.folder / "web", SystemEntropy()).public, time.time()
+    chain = company.authority.roots[0].issue(
+        "spiffe://coterie/app/web/node/eu/1", public, now - 60, now + 1e6
+    )
+    (company.folder / "web/tls.crt").write_bytes(chain)
+    async with App("web").connect(config=config) as connection:
+        with pytest.raises(Failure, match="export"):
+            await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
 
 
 async def test_an_app_cannot_pose_as_the_provider(company: Company) -> None:

@@ -1,0 +1,117 @@
+"""The attacker forges nothing, but looks for a path on which a rule is not checked."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, aclosing
+from pathlib import Path
+from typing import Any
+
+import guarded_shop
+import httpx
+import pytest
+from guarded_shop import bearer, served
+
+from coterie import ANYONE, App, PermissionDenied, Principal, Unavailable, acting_as, allow, as_tenant
+from coterie.context import current
+from coterie.membership import Member, block
+from coterie.node import Node, NodeConfig
+from coterie.node.mount import asgi
+from coterie.security.api_keys import ApiKeys
+from coterie.testing import Cluster
+
+ADA = Principal("user", "ada")
+
+
+async def test_an_empty_name_or_tenant_does_not_match_all_keys() -> None:
+    app = App("notes")
+    own = app.map("own", int, read=allow(ANYONE, when=lambda q: q.key in {q.who.name, q.who.tenant}))
+    async with Cluster(app, nodes=1):
+        await own.put("bob", 1)
+        for who in (Principal("anonymous", ""), ADA):
+            with acting_as(who), pytest.raises(PermissionDenied):
+                await anext(own.scan())
+
+
+async def test_a_condition_sees_the_key_without_the_tenant() -> None:
+    app, rule = App("notes"), allow(ANYONE, when=lambda q: str(q.key).startswith(f"{q.who.name}/"))
+    edits = app.topic("edits", int, partitions=1, per_tenant=True, publish=rule)
+    async with Cluster(app, nodes=1):
+        with acting_as(Principal("user", "acme", "acme")), pytest.raises(PermissionDenied):
+            await edits.publish(1, key="ada/diary")
+        with acting_as(Principal("user", "ada", "acme")):
+            await edits.publish(1, key="ada/diary")
+
+
+async def test_a_tenant_cannot_suppress_an_event_of_another_in_a_shared_topic() -> None:
+    app = App("notes")
+    bills = app.topic("bills", str, partitions=1)
+    async with Cluster(app, nodes=1):
+        for tenant, id_ in (("evil", "7"), ("acme", "7"), ("acme", "7"), *(("last", each) for each in "89")):
+            with as_tenant(tenant):
+                await bills.publish(tenant, id=id_)
+        async with aclosing(bills.read(start="earliest")) as events:
+            assert [(await anext(events)).value for _ in range(3)] == ["evil", "acme", "last"]
+
+
+async def test_a_mounted_gateway_enforces_rules_without_any_setting() -> None:
+    mounted = asgi(guarded_shop.app, config=NodeConfig(engine="memory:", http="off"))
+    web = httpx.AsyncClient(transport=httpx.ASGITransport(mounted), base_url="http://shop.example")
+    async with mounted.lifespan(), web:
+        answers = [await web.post(f"/Shop/{name}") for name in ("echo", "buy", "private")]
+    assert [answer.status_code for answer in answers] == [200, 401, 401]
+
+
+@pytest.mark.parametrize("settings", [{}, {"token": "t" * 16}, {"api_keys": True}])
+async def test_a_gateway_that_ignores_rules_says_so(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
+    async with served(**settings):
+        assert ("rules do not apply over HTTP" in caplog.text) != ("api_keys" in settings)
+
+
+@pytest.mark.parametrize("kind", ["API key", "session"])
+async def test_a_revocation_ends_streams_and_tickets(kind: Any) -> None:
+    async with served(api_keys=True, login=True, topics=["orders"], heartbeat_s=0.05) as (node, web):
+        keys = ApiKeys(node.runtime, kind)
+        key = await keys.create(ADA, 3600)
+        ada = bearer(key) if kind == "API key" else {"Cookie": f"__Host-coterie={key}"}
+        issued = (await web.post("/topics/orders/tickets", headers=ada, json={"key": "ada"})).json()
+        with_ticket = f"/topics/orders?ticket={issued['ticket']}"
+        async with (
+            asyncio.timeout(30),
+            web.stream("POST", "/Shop/wait", headers=ada) as method,
+            web.stream("GET", "/topics/orders?key=ada", headers=ada) as topic,
+            web.stream("GET", with_ticket) as ticket,
+        ):
+            await keys.revoke(key.split("_")[1])
+            for stream in (method, topic, ticket):
+                assert stream.status_code == 200
+                assert b"revoked" in await stream.aread()
+            assert (await web.get(with_ticket)).status_code == 401
+
+
+async def test_calls_for_a_principal_avoid_older_nodes(tmp_path: Path) -> None:
+    app, engine = App("notes"), f"sqlite:///{tmp_path}/notes.db"
+
+    @app.service
+    class Notes:
+        async def where(self) -> str:
+            return current().node
+
+    async def start(name: str) -> None:
+        node = Node(app, NodeConfig(engine=engine, http="off", name=name, lease_s=60))
+        await asyncio.create_task(node.start())
+        stack.push_async_callback(node.close)
+
+    notes = app.client(Notes)
+    async with AsyncExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(block, "Member", lambda principals, **older: Member(**older))
+            await start("old")
+        async with app.connect(engine):
+            assert await notes.where() == "old"
+            with acting_as(ADA), pytest.raises(Unavailable, match="without permissions"):
+                await notes.where()
+        await start("new")
+        async with app.connect(engine):
+            with acting_as(ADA):
+                assert set(await asyncio.gather(*(notes.where() for _ in range(20)))) == {"new"}
