@@ -7,7 +7,6 @@ import inspect
 import logging
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Mapping
-from contextlib import aclosing
 from functools import partial
 from typing import Any
 
@@ -258,17 +257,26 @@ class Dispatcher:
         began = self._time()
         statistics.began += 1
         try:
-            async with aclosing(hosted.call(*arguments)) as items:
+            # `inner` differs from `here` while the method yields within `acting_as` or the like.
+            items, inner = hosted.call(*arguments), here
+            try:
                 while True:
                     # A generator runs in the context of the code that asks for the next item.
-                    token = _set_current(here)
+                    token = _set_current(inner)
                     try:
                         item = finish(await self.cutoff.next(items, hosted.spec, until))
                     except StopAsyncIteration:
                         return
                     finally:
+                        inner = CURRENT.get()
                         CURRENT.reset(token)
                     yield item
+            finally:
+                token = _set_current(inner)  # Its cleanup acts for the same principal.
+                try:
+                    await items.aclose()
+                finally:
+                    CURRENT.reset(token)
         except Exception as error:
             correct_outcome(error, self._errors, here)
             statistics.failed(self._code(error))

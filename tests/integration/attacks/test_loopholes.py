@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,17 @@ import httpx
 import pytest
 from guarded_shop import bearer, served
 
-from coterie import ANYONE, App, PermissionDenied, Principal, Unavailable, acting_as, allow, as_tenant
+from coterie import (
+    ANYONE,
+    App,
+    PermissionDenied,
+    Principal,
+    Unavailable,
+    acting_as,
+    allow,
+    as_tenant,
+    principal,
+)
 from coterie.context import current
 from coterie.membership import Member, block
 from coterie.node import Node, NodeConfig
@@ -52,6 +63,33 @@ async def test_a_tenant_cannot_suppress_an_event_of_another_in_a_shared_topic() 
                 await bills.publish(tenant, id=id_)
         async with aclosing(bills.read(start="earliest")) as events:
             assert [(await anext(events)).value for _ in range(3)] == ["evil", "acme", "last"]
+
+
+@pytest.mark.parametrize("remote", [False, True])
+async def test_a_stream_keeps_its_principal_to_the_end(remote: bool, tmp_path: Path) -> None:
+    app, cleanups, engine = App("notes"), asyncio.Queue[str](), f"sqlite:///{tmp_path}/notes.db"
+
+    @app.service
+    class Notes:
+        async def names(self) -> AsyncIterator[str]:
+            with acting_as(ADA):
+                try:
+                    while True:
+                        yield principal().name
+                finally:
+                    cleanups.put_nowait(principal().name)
+
+    notes: Any = app.client(Notes)
+    node = Node(app, NodeConfig(engine=engine, http="off", lease_s=60))
+    async with AsyncExitStack() as stack:
+        await node.start()
+        stack.push_async_callback(node.close)
+        if remote:
+            await stack.enter_async_context(app.connect(engine))
+        async with aclosing(notes.names()) as names:
+            assert [await anext(names) for _ in range(2)] == ["ada", "ada"]
+            assert principal().kind == "node"
+        assert await cleanups.get() == "ada"
 
 
 async def test_a_mounted_gateway_enforces_rules_without_any_setting() -> None:
