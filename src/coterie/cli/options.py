@@ -280,7 +280,7 @@ async def connected(
                 outcome=Outcome.NOT_APPLIED,
             ) from None
         context = click.get_current_context(silent=True)
-        if context is not None and (name := context.params.get("tenant")) is not None:
+        if context is not None and (name := context.params.get("tenant")):
             stack.enter_context(as_tenant(name))
         yield connection
 

@@ -71,7 +71,7 @@ class Secret:
         return self._text
 
     def versions(self) -> tuple[str, ...]:
-        """Return its lines. During a rotation, the first is the value to use, and all are accepted."""
+        """Return its lines without comments. During a rotation, the first is used, and all are accepted."""
         self.reveal()
         return self._versions
 
@@ -99,6 +99,8 @@ class Secret:
         if len(data) > MAX_BYTES or "\ufffd" in text:
             raise self._error("is not UTF-8 text of at most 1 MiB")
         versions = tuple(filter(None, map(str.strip, text.splitlines())))
+        if len(versions) > 1:  # A comment, or a key that is commented out, must not become a valid key.
+            versions = tuple(line for line in versions if not line.startswith("#"))
         if not versions:
             raise self._error("is empty")
         try:

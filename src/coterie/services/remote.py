@@ -195,7 +195,7 @@ class Remote:
             return reply
 
         def hedge() -> Coroutine[Any, Any, Any] | None:
-            other = self._other(call, peer)
+            other = self._other(plan, peer, call.metadata)
             if other is None:
                 return None
             plan.tell(PolicyEventKind.HEDGE, target=other.address)
@@ -214,11 +214,11 @@ class Remote:
             plan.router.outrun(peer, now, now - began)
         return reply
 
-    def _other(self, call: Pending, peer: Peer) -> Peer | None:
+    def _other(self, plan: MethodPlan, peer: Peer, metadata: Metadata | None = None) -> Peer | None:
         """Return the endpoint of a hedge, or None if there is no other one or the budget is spent."""
-        plan, now = call.plan, self._time()
+        now = self._time()
         self.refresh(plan.router, now)
-        avoided = (peer.address, *self.too_old(call.metadata))
+        avoided = (peer.address, *self.too_old(metadata))
         other = plan.router.choose(avoided, now=now, chance=self._entropy.random())
         if other is not None and not plan.budget.spend(now):
             plan.router.unused(other, now, 0.0)

@@ -29,6 +29,7 @@ from coterie.membership import Member, block
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
 from coterie.security.api_keys import ApiKeys
+from coterie.security.pki.credentials import write_private
 from coterie.testing import Cluster
 
 ADA = Principal("user", "ada")
@@ -90,6 +91,17 @@ async def test_a_stream_keeps_its_principal_to_the_end(remote: bool, tmp_path: P
             assert [await anext(names) for _ in range(2)] == ["ada", "ada"]
             assert principal().kind == "node"
         assert await cleanups.get() == "ada"
+
+
+def test_a_comment_in_a_secret_is_no_key(tmp_path: Path) -> None:
+    (tmp_path / "keys").write_text("# The keys of the production cluster\nnew\n#leaked\n")
+    assert App("notes").secret("keys", file=tmp_path / "keys").versions() == ("new",)
+
+
+def test_git_ignores_keys_in_the_default_directory(tmp_path: Path) -> None:
+    for name in (".coterie/shop.tls/tls.key", "elsewhere/shop.ca"):
+        write_private(tmp_path / name, b"key")
+    assert list(tmp_path.rglob(".gitignore")) == [tmp_path / ".coterie/.gitignore"]
 
 
 async def test_a_mounted_gateway_enforces_rules_without_any_setting() -> None:

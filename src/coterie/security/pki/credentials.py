@@ -240,6 +240,10 @@ def write_private(path: Path, content: bytes) -> None:
     from tempfile import mkstemp
 
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for folder in path.parents[:2]:  # By default, keys lie next to the program's source.
+        if folder.name == ".coterie" and not (folder / ".gitignore").exists():
+            with suppress(OSError):  # Only the certificate's own directory has to be writable.
+                (folder / ".gitignore").write_text("*\n")
     descriptor, name = mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
