@@ -297,9 +297,7 @@ def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any],
 
 def _check_lines(versions: tuple[str, ...]) -> None:
     if len(versions) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in versions):
-        raise InvalidConfiguration(
-            "it must have 1 to 4 lines of at least 16 characters, without spaces or comments"
-        )
+        raise InvalidConfiguration("it must have 1 to 4 lines of at least 16 characters, without spaces")
 
 
 def _check_new_url(first: str, versions: tuple[str, ...]) -> None:

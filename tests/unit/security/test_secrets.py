@@ -105,7 +105,7 @@ def test_settings_from_files_and_commands(tmp_path: Path) -> None:
         ({"COTERIE_HTTP_TOKEN_FILE": "/dev/null"}, "is empty"),
         ({"COTERIE_HTTP_TOKEN_FILE": ""}, "not empty"),
         ({"COTERIE_HTTP_TOKEN_COMMAND": rf"printf '{WORD}\nshort'"}, "at least 16"),
-        ({"COTERIE_HTTP_TOKEN_COMMAND": rf"printf '{WORD}\n# this is the old token'"}, "without spaces"),
+        ({"COTERIE_HTTP_TOKEN_COMMAND": rf"printf '{WORD}\nthis is the old token'"}, "without spaces"),
     ):
         with pytest.raises(InvalidConfiguration, match=problem):
             resolve({}, environ, tmp_path)
