@@ -44,8 +44,10 @@ async def test_records_and_leases_outlive_a_kill() -> None:
         last = await client.log.append("topic", 0, [Record(b"%d" % index) for index in range(100)])
         lease = await client.store.grant(60)
         await client.store.commit(Commit((Put("leased", b"", lease),)))
+        await client.log.wait("topic", 0, last)  # After this, a wait needs one request.
         waiting = asyncio.create_task(client.log.wait("topic", 0, last + 1))
-        await asyncio.sleep(0.05)
+        for _ in range(2):  # Answers come in order, so the wait has had its own after these.
+            await client.store.get("leased")
         await cluster.kill(0)
         with pytest.raises(Unavailable):
             await client.store.get("leased")

@@ -421,12 +421,16 @@ async def rw_entries(place: Place, count: int) -> bool:
 async def test_a_semaphore_lets_so_many_in(place: Place, places: int) -> None:
     gate = Semaphore("gate", places)
     inside, most, served = 0, 0, 0
+    was_full = asyncio.Event()
 
     async def work() -> None:
         nonlocal inside, most, served
         async with gate:
             inside += 1
             most = max(most, inside)
+            if inside == places:
+                was_full.set()
+            await was_full.wait()
             await asyncio.sleep(0.002)
             inside -= 1
             served += 1
