@@ -213,10 +213,10 @@ def show(title: str, rows: Sequence[Row]) -> None:
 
     table = Table(title=title, title_justify="left")
     for column in ("measured", "in flight", "by"):
-        table.add_column(column, no_wrap=True)
+        table.add_column(column, no_wrap=column != "measured")
     for column in ("median", "spread", "p99 ms", "ratio"):
         table.add_column(column, justify="right", no_wrap=True)
-    table.add_column("goal")
+    table.add_column("goal", min_width=16)
     last: tuple[str, int] | None = None
     for row in rows:
         if last is not None and last != (row.part, row.in_flight):
