@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import coterie.errors
+
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:)([^)#\s]+)(?:#[^)]*)?\)")
@@ -37,3 +39,9 @@ def test_every_guide_is_in_the_index() -> None:
 def test_every_page_is_in_the_navigation_of_the_site() -> None:
     nav = (ROOT / "zensical.toml").read_text()
     assert not [page for page in PAGES if f'"{page.relative_to(ROOT)}"' not in nav]
+
+
+def test_every_public_name_is_in_the_api_reference() -> None:
+    pages = "".join(page.read_text() for page in (ROOT / "docs" / "api").glob("*.md"))
+    listed = {*re.findall(r"^::: .*\.(\w+)$", pages, re.MULTILINE), *coterie.errors.__all__}
+    assert not set(coterie.__all__) - listed
