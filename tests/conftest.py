@@ -54,3 +54,11 @@ def _bounded(test: Callable[..., Awaitable[None]], limit_s: float) -> Callable[.
             await test(*arguments, **named)
 
     return bounded
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Escape lone surrogates in captured logs. pytest-xdist cannot send them, and would abort the run."""
+    report.sections = [
+        (name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections
+    ]
