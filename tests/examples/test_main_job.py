@@ -18,6 +18,9 @@ from typing import Any
 
 import pytest
 
+KILL_NOTICED = re.compile(
+    r"WARNING coterie.topics: shop-\d has crashed; its partitions move to other nodes\n"
+)
 ROOT = Path(__file__).parents[2]
 BROKEN = Path(__file__).with_name("broken_shops")
 
@@ -51,7 +54,7 @@ def ask(line: str, *, instead_of: str = "", at: str = "") -> str:
 
 def test_the_books_balance(tmp_path: Path) -> None:
     done = main_job(cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, KILL_NOTICED.sub("", done.stderr)) == (0, "")
     assert "killed shop-1" in done.stdout
     assert "restarted shop-1" in done.stdout
     assert re.search(r"lost or sold twice +none", done.stdout)
@@ -130,7 +133,7 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
 )
 def test_a_broken_shop_is_caught(tmp_path: Path, shop: str, complaint: str) -> None:
     done = main_job("--shop", str(BROKEN / f"{shop}.py"), cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (1, "")
+    assert (done.returncode, KILL_NOTICED.sub("", done.stderr)) == (1, "")
     assert re.search(complaint, done.stdout), done.stdout
     assert "The books do not balance." in done.stdout
 
