@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import inspect
 import os
 import signal
@@ -45,6 +46,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
             marker = item.get_closest_marker("timeout")
             item.obj = _bounded(item.obj, 0.9 * (float(marker.args[0]) if marker else default_s))
+
+
+def pytest_collection_finish() -> None:
+    """Hide thousands of tests from the garbage collector, whose pauses could otherwise outlast a lease."""
+    gc.collect()
+    gc.freeze()
 
 
 def _bounded(test: Callable[..., Awaitable[None]], limit_s: float) -> Callable[..., Awaitable[None]]:

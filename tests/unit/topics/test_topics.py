@@ -65,7 +65,8 @@ async def cluster() -> AsyncIterator[Cluster]:
     seen.clear()
     bad.clear()
     away.clear()
-    async with Cluster(app, nodes=3) as cluster:
+    # If a lease expired on a slow machine, handlers without a transaction would rightly run twice.
+    async with Cluster(app, nodes=3, lease_s=10) as cluster:
         yield cluster
 
 
