@@ -8,12 +8,14 @@ why: `<!-- not run: reason -->`.
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
+from unittest.mock import patch
 
 import pytest
 
@@ -64,7 +66,8 @@ def name(page: Path) -> str:
 @pytest.mark.parametrize("page", [page for page in PAGES if examples(page.read_text())], ids=name)
 def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    run(page, examples(page.read_text()))
+    with patch.dict(os.environ):  # What an example sets must not reach other tests.
+        run(page, examples(page.read_text()))
     if tests := [str(path) for path in tmp_path.glob("test_*.py")]:
         command = [sys.executable, "-m", "pytest", "-q", "-o", "asyncio_mode=auto", "--rootdir=.", *tests]
         ran = subprocess.run(command, capture_output=True, text=True, check=False)
