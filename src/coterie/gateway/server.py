@@ -8,6 +8,9 @@ import ipaddress
 import math
 import selectors
 import socket
+import struct
+import sys
+from array import array
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -30,6 +33,9 @@ if TYPE_CHECKING:
 __all__ = ["Connections", "HttpServer"]
 
 _TICK_S = 1.0
+_SO_ATTACH_FILTER = 26
+_DROP_SYN = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFFFFFF))
+"""A classic BPF program, see socket(7): load the TCP flags, test SYN, drop the packet, or else keep it."""
 _BACKLOG = 2048
 _BACKLOG_ROUNDS = 100
 _QUIET_ROUNDS = 5
@@ -194,6 +200,7 @@ class HttpServer:
             for listening in self._server.sockets:
                 with suppress(OSError):  # The kernel does not know the sockets of a simulated host.
                     selector.register(listening.fileno(), selectors.EVENT_READ)
+                    _ignore_new_connections(listening)
             quiet = 0
             for _ in range(_BACKLOG_ROUNDS):
                 # The loop needs a few rounds to accept a connection and to make its protocol.
@@ -271,3 +278,14 @@ def _bind_error(address: str, error: OSError) -> InvalidConfiguration:
             f"the HTTP address {address} is not one of this machine's", hint="try 127.0.0.1"
         )
     return InvalidConfiguration(f"cannot listen on the HTTP address {address}: {error.strerror or error}")
+
+
+def _ignore_new_connections(listening: socket.socket) -> None:
+    """Make Linux begin no further handshake, since closing the port would reset such a connection.
+
+    The client repeats its SYN and is refused then, so it knows that its request had no effect.
+    """
+    if sys.platform == "linux":
+        program = array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in _DROP_SYN))
+        address, _ = program.buffer_info()
+        listening.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_DROP_SYN), address))
