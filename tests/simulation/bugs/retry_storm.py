@@ -1,4 +1,4 @@
-"""Retry storm: the server was away for a moment, and is overloaded for ever after.
+"""Retry storm: the server was away for a moment, and is overloaded forever after.
 
 What goes wrong: requests pile up while the server stands still. When it is back, it works on requests whose
 clients have given up and asked again. It is busy all the time, every answer comes too late, and
