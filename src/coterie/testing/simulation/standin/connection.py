@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 _REQUEST_BYTES = 200
 _LONGEST_RETRY_S = 1.0
+_LONGEST_DELAY_S = 20.0
+"""TCP's back-off can hold up a connection for minutes after a short loss. A real client would reconnect."""
 
 
 class Channel:
@@ -38,8 +40,9 @@ class Channel:
 
     def send(self, deliver: Callable[[], object], wanted: Callable[[], bool]) -> None:
         """Call `deliver` in the world's scope when the message arrives."""
-        arrival = max(self._link.segment(self._loop.time(), _REQUEST_BYTES), self._last_arrival_s)
-        self._last_arrival_s = arrival
+        now = self._loop.time()
+        arrival = min(self._link.segment(now, _REQUEST_BYTES), now + _LONGEST_DELAY_S)
+        arrival = self._last_arrival_s = max(arrival, self._last_arrival_s)
         self._loop.call_in_world(arrival, self._arrive, deliver, wanted, RTO_S)
 
     def _arrive(self, deliver: Callable[[], object], wanted: Callable[[], bool], retry_s: float) -> None:
