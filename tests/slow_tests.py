@@ -27,7 +27,7 @@ CONTENTS = pytest.StashKey[dict[str, str]]()
 def contents() -> dict[str, str]:
     """Return a hash of each folder that tests may stand on, and of the versions of what is installed."""
     hashes: dict[Path, Any] = defaultdict(hashlib.sha256)
-    folders = (ROOT / name for name in ("benchmarks", "examples", "src", "tests"))
+    folders = (ROOT / name for name in ("benchmarks", "deploy", "examples", "src", "tests"))
     for file in sorted(
         [ROOT / "constraints.txt", *(file for folder in folders for file in folder.rglob("*"))]
     ):
