@@ -59,13 +59,16 @@ class ShopNode:
     def pid(self) -> int:
         return self.process.pid if self.process else 0
 
-    async def start(self) -> None:
-        """Start the node and return when it serves."""
+    async def start(self, retries: int = 0) -> None:
+        """Start the node and return when it serves. Retry, like a supervisor, if an engine is unavailable."""
         began = time.monotonic()
-        options = ("--name", self.name, "--http", "127.0.0.1:0", "--data", str(self.directory), *self.engine)
+        options = ("--name", self.name, "--http", "127.0.0.1:0", "--data", str(self.directory))
+        # URLs may hold passwords, which do not belong on a command line.
+        names = [f"COTERIE_{option.removeprefix('--').upper()}" for option in self.engine[::2]]
         # The node ends when its input does, so nothing is left over even if this job is killed.
         self.process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "coterie", "run", self.program, "--json", "--until-eof", *options),
+            env=os.environ | dict(zip(names, self.engine[1::2], strict=True)),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )
@@ -73,6 +76,11 @@ class ShopNode:
         async for line in self.process.stdout:
             event = json.loads(line)
             if "error" in event:
+                if retries and event["error"]["code"] == "unavailable":
+                    await self.process.communicate()
+                    await self.start(retries - 1)
+                    self.ready_after_s = time.monotonic() - began
+                    return
                 raise SystemExit(f"{self.name} did not start: {event['error']['message']}")
             if event["event"] == "ready":
                 self.url = event["http"]
@@ -233,7 +241,7 @@ async def crash(nodes: list[ShopNode], engines: Engines | None, ledger: Ledger, 
         await ledger.wait_answered(count // 2)
         await engines.kill(ledger.answered)
     await ledger.wait_answered(count * 2 // 3)
-    await victim.start()
+    await victim.start(retries=5)  # The engine may still be electing a leader.
     console.print(
         f"  [green]restarted[/] {victim.name} (pid {victim.pid}) at [cyan]{victim.url}[/], "
         f"ready after {victim.ready_after_s:.2f} s"
