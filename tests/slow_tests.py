@@ -1,9 +1,10 @@
-"""Slow tests run in `make test` only if something that they stand on changed since all tests last passed.
+"""Slow tests run in `make test` only if something that they stand on changed since they last passed.
 
 `@pytest.mark.slow("src/coterie/engines/nats")` names the folders that a test is about, which may depend on a
 parameter: `"src/coterie/engines/{engine}"`. The test also stands on `SHARED` and on its own folder.
 
-`make test-all` runs every test. When all have passed it writes hashes of the folders to `last_full_run.json`.
+`make test-all` runs every test. It writes hashes of the folders, and the names of the tests that failed, to
+`last_full_run.json`. After a fix, `make test ARGS=--record` runs what failed or changed and updates the file.
 Commit that file, so that a fresh clone knows of it.
 """
 
@@ -21,6 +22,8 @@ import pytest
 ROOT = Path(__file__).parents[1]
 LAST_FULL_RUN = Path(__file__).with_name("last_full_run.json")
 SHARED = {"src/coterie/ports", "src/coterie/engines/common", "src/coterie/testing/lab", "constraints.txt"}
+PARTIAL = ("collectonly", "deselect", "ignore", "ignore_glob", "keyword", "lf", "markexpr", "maxfail")
+"""Options of pytest that leave tests out."""
 CONTENTS = pytest.StashKey[dict[str, str]]()
 
 
@@ -40,6 +43,7 @@ def contents() -> dict[str, str]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="run all slow tests, whatever has changed")
+    parser.addoption("--record", action="store_true", help="update last_full_run.json, as --all does")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -61,7 +65,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         names = [name.format_map(parameters) for marker in item.iter_markers("slow") for name in marker.args]
         named = [_existing(name, now) for name in names]
         stands_on = {*named, *SHARED, item.path.parent.relative_to(ROOT).as_posix()}
-        if named and stands_on <= unchanged:
+        if named and stands_on <= unchanged and item.nodeid not in then.get("failed", []):
             reason = f"left to `make test-all`: {', '.join(named)} did not change since the last full run"
             item.add_marker(pytest.mark.skip(reason=reason))
 
@@ -71,9 +75,17 @@ def _existing(name: str, places: Container[str]) -> str:
     return next(place.as_posix() for place in (Path(name), *Path(name).parents) if place.as_posix() in places)
 
 
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    config = session.config
-    option = config.option
-    partial = option.keyword or option.markexpr or option.collectonly or not is_whole(config)
-    if config.getoption("--all") and not partial and exitstatus == 0 and not hasattr(config, "workerinput"):
-        LAST_FULL_RUN.write_text(json.dumps(config.stash[CONTENTS], indent=1) + "\n")
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config
+) -> None:
+    """Record the run, if it was asked to cover all tests and reached its end."""
+    wanted = config.getoption("--all") or config.getoption("--record")
+    partial = any(config.getoption(name, None) for name in PARTIAL) or not is_whole(config)
+    failures = [report for kind in ("failed", "error") for report in terminalreporter.stats.get(kind, [])]
+    # A module that cannot be imported, or a worker that crashed, leaves tests that never ran.
+    finished = exitstatus <= pytest.ExitCode.TESTS_FAILED and all(
+        report.when in ("setup", "call", "teardown") for report in failures
+    )
+    if wanted and finished and not partial and not hasattr(config, "workerinput"):
+        record = {"failed": sorted({report.nodeid for report in failures}), **config.stash[CONTENTS]}
+        LAST_FULL_RUN.write_text(json.dumps(record, indent=1) + "\n")

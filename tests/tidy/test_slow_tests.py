@@ -1,4 +1,4 @@
-"""Slow tests are left out only while nothing that they stand on changed since all tests passed."""
+"""Slow tests are left out only while nothing that they stand on changed since they passed."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ import pytest
 pytest_plugins = ["pytester"]
 PLUGIN = Path(__file__).parents[1] / "slow_tests.py"
 TESTS = """
+import os
 import pytest
 
 @pytest.mark.slow("src/coterie/engines/{engine}")
 @pytest.mark.parametrize("engine", ["nats"])
-def test_slow(engine): pass
+def test_slow(engine): assert not os.path.exists("broken")
 
 def test_quick(): pass
 """
@@ -59,12 +60,20 @@ def test_a_slow_test_is_left_out_until_something_changes_that_it_stands_on(pytes
         Path(name).unlink()
 
 
-def test_a_part_or_a_failure_is_no_full_run(pytester: pytest.Pytester) -> None:
+def test_a_part_is_no_full_run(pytester: pytest.Pytester) -> None:
     write("src/coterie/ports/a.py")
     pytester.runpytest("--all", "-k", "quick").assert_outcomes(passed=1, deselected=1)
     pytester.runpytest("--all", "tests/nats").assert_outcomes(passed=2)
     pytester.runpytest("--all", "--collect-only").assert_outcomes()
-    Path("tests/nats/test_more.py").write_text("def test_broken(): assert False")
-    pytester.runpytest("--all").assert_outcomes(passed=2, failed=1)
-    Path("tests/nats/test_more.py").unlink()
+    pytester.runpytest("--all", "--deselect", "tests/nats/test_it.py::test_slow").assert_outcomes(passed=1)
     pytester.runpytest().assert_outcomes(passed=2)
+
+
+def test_a_slow_test_that_failed_runs_until_a_pass_is_recorded(pytester: pytest.Pytester) -> None:
+    write("broken")
+    pytester.runpytest("--all", "-n", "1").assert_outcomes(passed=1, failed=1)
+    pytester.runpytest("--record").assert_outcomes(passed=1, failed=1)
+    Path("broken").unlink()
+    pytester.runpytest().assert_outcomes(passed=2)
+    pytester.runpytest("--record").assert_outcomes(passed=2)
+    pytester.runpytest().assert_outcomes(passed=1, skipped=1)
