@@ -74,7 +74,7 @@ universe: $(RUN) ## Break the example shop: 200 universes of faults, none may br
 	@$(BIN)/coterie sim examples/shop.py --universes 200 $(ARGS)
 
 $(PEERS): $(DEV)
-	@echo "Installing the workflow engines that the benchmarks compare with ..."
+	@echo "Installing the frameworks that the benchmarks compare with ..."
 	@$(PIP) -c constraints.txt --group peers
 	@npm install --silent --ignore-scripts --prefix $(VENV)/peers @restatedev/restate-server || \
 	  echo "Restate's server is not installed: that needs npm."
@@ -82,7 +82,7 @@ $(PEERS): $(DEV)
 	  echo "Temporal's server is not installed: that needs micromamba, or temporal on the PATH."
 	@touch $@
 
-peers: $(PEERS) ## Install DBOS, Restate and Temporal for the benchmark of workflows
+peers: $(PEERS) ## Install Celery, FastStream, Temporal and the other peers of the benchmarks
 
 bench: $(PEERS) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)

@@ -4,17 +4,14 @@ All of them wait until an event is synced to disk, and acknowledge it only after
 The exception is huey, which removes a task before it runs it. Where a setting decides the speed, the peer
 gets the fast one, even if it gives up the order by key that Coterie keeps.
 
-The frameworks are the dependency group `bench-topics`. `install` puts them into a folder of their own.
+`make peers` installs the frameworks.
 """
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import threading
 import time
-import tomllib
 from collections.abc import Awaitable, Callable, Mapping
 from importlib import import_module
 from pathlib import Path
@@ -25,9 +22,8 @@ import msgspec
 from ._sqlite import RawWriter, connect_raw
 from ._topic_load import PARTITIONS, Load, Order, Publish
 
-__all__ = ["FOLDER", "PEERS", "install"]
+__all__ = ["PEERS"]
 
-FOLDER = Path(sys.prefix, "share", "bench-topics")
 FETCH = 500
 """How many events a consumer asks for at once."""
 WORKERS = 64
@@ -35,16 +31,6 @@ CONNECTIONS = 256
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Order).decode
-
-
-def install() -> None:
-    """Install the frameworks, unless they are there in the right versions."""
-    root = Path(__file__).parent.parent
-    wanted = tomllib.loads((root / "pyproject.toml").read_text())["dependency-groups"]["bench-topics"]
-    if not all((FOLDER / f"{each.replace('==', '-')}.dist-info").exists() for each in wanted):
-        sys.stderr.write(f"Installing {', '.join(wanted)} into {FOLDER} ...\n")
-        options = ["--quiet", "--upgrade", f"--target={FOLDER}", f"--constraint={root / 'constraints.txt'}"]
-        subprocess.run([sys.executable, "-m", "pip", "install", *options, *wanted], check=True)
 
 
 async def _faststream(load: Load, broker: Any, *names: str, **options: Any) -> None:

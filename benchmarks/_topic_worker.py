@@ -22,7 +22,7 @@ from coterie.node import Node, NodeConfig
 
 from ._harness import loop_factory
 from ._topic_load import KEYS, PARTITIONS, Load, Order, Publish, order
-from ._topic_peers import FOLDER, PEERS
+from ._topic_peers import PEERS
 
 __all__ = ["AT_LEAST_ONCE", "ONCE", "OURS"]
 
@@ -84,7 +84,6 @@ async def main(engine: str, name: str, url: str, store: str = "") -> None:
             load = Load(url, stack, OURS[name])
             publish = await open_coterie(load, store, name)
         else:
-            sys.path.append(str(FOLDER))
             load = Load(url.partition("?")[0], stack)
             publish = await PEERS[engine][name](load)
         line = "128 0.5"  # Opens the connections. The first answer says that the consumer is running.

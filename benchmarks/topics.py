@@ -12,9 +12,11 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib.util import find_spec
 from tempfile import TemporaryDirectory
 
 import msgspec
@@ -23,7 +25,7 @@ from coterie.testing import lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from ._topic_groups import CONSUMERS, rebalances
-from ._topic_peers import PEERS, install
+from ._topic_peers import PEERS
 from ._topic_worker import AT_LEAST_ONCE, ONCE, OURS
 
 __all__ = ["TITLE", "run"]
@@ -64,8 +66,9 @@ def speed(engine: str, *, quick: bool) -> list[Row]:
     plain, *frameworks = PEERS[engine]
     if os.environ.get("COTERIE_BENCH_PEERS") == "plain":
         frameworks = []
-    if frameworks:
-        install()
+    if frameworks and not find_spec("faststream"):
+        sys.stderr.write(f"NOT MEASURED: {', '.join(frameworks)}. `make peers` installs them.\n")
+        frameworks = []
     with ExitStack() as stack:
         url = stack.enter_context(served(engine))
         store = stack.enter_context(served("postgres")) if engine == "kafka" else ""
