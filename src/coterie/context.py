@@ -9,13 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextvars import ContextVar, Token
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from .errors import CoterieError, NotRunning, Outcome
 
-__all__ = ["CURRENT", "Call", "Metadata", "Principal", "current", "enter", "leave", "note_failure"]
+__all__ = [
+    "CURRENT",
+    "Call",
+    "Metadata",
+    "Principal",
+    "TraceIds",
+    "current",
+    "enter",
+    "leave",
+    "note_failure",
+    "trace_ids",
+]
 
 
 class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -56,6 +67,12 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     principal: Principal | None = None
     """Who the call is made for; None for the app itself."""
 
+    tracestate: str | None = None
+    """What tracing vendors add to `traceparent`."""
+
+    request_id: str | None = None
+    """The `X-Request-Id` of the HTTP request that led to the call, if it had one."""
+
 
 class Call(msgspec.Struct, eq=False):
     """The call that the running code serves, or the root call of a node or of a connection.
@@ -74,6 +91,8 @@ class Call(msgspec.Struct, eq=False):
     lets through does not say that the whole call had no effect."""
     execution: Any = None
     """The `coterie.runtime.Execution` that the running code belongs to, if its effects are to happen once."""
+    span: Any = None
+    """The `coterie.telemetry.tracing.Span` that the running code belongs to; None if it is not traced."""
 
     @property
     def principal(self) -> Principal | None:
@@ -94,7 +113,9 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
     """Begin a part of the running code that has another deadline or another key. `leave` ends it."""
     here = CURRENT.get(_NOWHERE)
     until = here.deadline if deadline is None else deadline
-    inner = Call(here.node, here.bindings, until, here.metadata, key or here.key, execution=here.execution)
+    inner = Call(
+        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.span
+    )
     return inner, CURRENT.set(inner)
 
 
@@ -115,6 +136,31 @@ def current() -> Call:
             "this handle was used outside of a running node",
             hint="call it from a service, or inside `async with app.connect():`",
         ) from None
+
+
+class TraceIds(NamedTuple):
+    """What ties a log line or a measurement to a trace."""
+
+    trace_id: str
+    """32 hexadecimal digits."""
+    span_id: str
+    """16 hexadecimal digits."""
+    sampled: bool
+    """Whether the spans of the trace are recorded."""
+    request_id: str
+    """The `X-Request-Id` of the HTTP request, or else the trace id."""
+
+
+def trace_ids(call: Call | None = None) -> TraceIds | None:
+    """Return the ids of the trace that `call` belongs to, by default the current call, or None."""
+    call = call or CURRENT.get(_NOWHERE)
+    span, metadata = call.span, call.metadata
+    request_id = None if metadata is None else metadata.request_id
+    if span is not None and span.trace_id:
+        return TraceIds(span.trace_id, span.span_id, span.sampled, request_id or span.trace_id)
+    if metadata is None or not (parent := metadata.traceparent):
+        return None
+    return TraceIds(parent[3:35], parent[36:52], False, request_id or parent[3:35])
 
 
 def note_failure(error: BaseException) -> None:

@@ -9,6 +9,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from ..context import CURRENT, Call, Metadata
 from ..errors import Outcome, Unavailable
 from ..ports.entropy import Entropy
@@ -277,7 +279,7 @@ def _outgoing(here: Call) -> Metadata | None:
     metadata = here.metadata
     if metadata is None or (metadata.idempotency_key is None and not metadata.retry):
         return metadata
-    return Metadata(metadata.traceparent, None, metadata.causal, 0, metadata.principal)
+    return replace(metadata, idempotency_key=None, retry=0)
 
 
 def _key_for(method: MethodSpec, here: Call) -> str | None:
@@ -291,4 +293,4 @@ def _key_for(method: MethodSpec, here: Call) -> str | None:
 def _keyed(metadata: Metadata | None, key: str) -> Metadata:
     if metadata is None:
         return Metadata(idempotency_key=key)
-    return Metadata(metadata.traceparent, key, metadata.causal, 0, metadata.principal)
+    return replace(metadata, idempotency_key=key, retry=0)

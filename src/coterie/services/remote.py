@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from ..codec import UNENCODABLE, fields_with_defaults
 from ..context import Metadata
 from ..errors import (
@@ -444,6 +446,4 @@ def _marked(metadata: Metadata | None, retry: int) -> Metadata:
     """Return `metadata` with the number of earlier attempts."""
     if metadata is None:
         return Metadata(retry=retry)
-    return Metadata(
-        metadata.traceparent, metadata.idempotency_key, metadata.causal, retry, metadata.principal
-    )
+    return replace(metadata, retry=retry)
