@@ -84,7 +84,7 @@ class Backend:
     def ready(self) -> list[str]:
         return []
 
-    def collect(self) -> Iterable[Any]:
+    def collect(self, gateway: Iterable[Any] = ()) -> Iterable[Any]:
         return []
 
 

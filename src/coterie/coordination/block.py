@@ -14,6 +14,7 @@ from ..runtime import (
     Requirement,
     Runtime,
 )
+from ..telemetry import Family, counter
 from .coordination import JOURNAL_S, NEEDS, Coordination
 from .leaders import LeaderFunction
 from .schedule import Job, JobRunner
@@ -63,6 +64,13 @@ class CoordinationBlock(Block):
             self._functions.run(f"the leader {leader.name!r}", partial(leader.run, self.runtime.operations))
         for job in self.runtime.app.declared(Job).values():
             self._functions.run(f"the schedule of {job.name!r}", JobRunner(job, self.coordination).run)
+
+    def collect(self) -> Iterable[Family]:
+        yield counter(
+            "coterie_lock_leases_lost_total",
+            "Locks, leaderships and places in their queues that the node lost because its lease expired.",
+            self.coordination.queues.sessions.lost,
+        )
 
     async def retire(self) -> None:
         await self._functions.stop()

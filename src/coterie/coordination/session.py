@@ -49,6 +49,8 @@ class Session:
         self.usable: bool = True
         """Whether new entries may be written under the lease."""
         self.ended: bool = False
+        self.lost: int = 0
+        """How many entries were held or awaited when the session ended."""
         self._store = store
         self._lease = lease
         self._members: dict[str, _Member] = {}
@@ -121,6 +123,7 @@ class Session:
         self._timer.cancel()
         self._wake.set()
         members, self._members = self._members, {}
+        self.lost = len(members)
         for member in members.values():
             member.on_lost(reason)
 
@@ -199,7 +202,13 @@ class Sessions:
         self._background = Background(entropy.random)
         self._granting = asyncio.Lock()
         self._all: list[Session] = []
+        self._lost = 0
         self._closed = False
+
+    @property
+    def lost(self) -> int:
+        """How many entries were lost with their lease so far."""
+        return self._lost + sum(session.lost for session in self._all)
 
     async def current(self) -> Session:
         """Return the session to use now. Raises `Unavailable` when a lease is needed and not granted."""
@@ -207,6 +216,7 @@ class Sessions:
             self._check_open()
             if self._all and self._all[-1].usable and self._all[-1].valid:
                 return self._all[-1]
+            self._lost = self.lost
             self._all = [session for session in self._all if not session.ended]
             lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
             if self._closed:

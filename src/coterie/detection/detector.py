@@ -10,7 +10,7 @@ import msgspec
 
 from ..ports.entropy import Entropy
 from ..ports.wire import Wire
-from ..telemetry import Counter, Family, gauge
+from ..telemetry import Counter, Family, counter, gauge
 from .config import DetectionConfig
 from .connections import Connect, Connections
 from .gossip import Change, Gossip, Send
@@ -162,10 +162,15 @@ class Detector:
             "The greatest phi of the nodes that send their heartbeats to this one.",
             max(phis, default=0.0),
         )
-        for name in ("probes", "failed", "suspected", "died", "refuted", "paused"):
-            counter = Counter(f"coterie_detection_{name}_total", f"Of failure detection: {name}.")
-            counter.add((), getattr(gossip.statistics, name))
-            yield counter.family()
+        counted = gossip.statistics
+        yield counter("coterie_detection_probes_total", "Probes of other nodes.", counted.probes)
+        yield counter("coterie_detection_failed_total", "Probes without an answer.", counted.failed)
+        yield counter("coterie_detection_suspected_total", "Suspicions of other nodes.", counted.suspected)
+        yield counter("coterie_detection_died_total", "Nodes that were declared dead.", counted.died)
+        yield counter(
+            "coterie_detection_refuted_total", "Suspicions of itself that it refuted.", counted.refuted
+        )
+        yield counter("coterie_detection_paused_total", "Pauses of this node.", counted.paused)
 
 
 def _is_suspected(known: Known | None) -> bool:

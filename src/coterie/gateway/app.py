@@ -16,6 +16,7 @@ import msgspec
 from ..context import Metadata
 from ..errors import InvalidConfiguration, NotFound, Overloaded, TooLarge, most_similar
 from ..ports import Clock
+from ..ports.usage import Usage
 from ..runtime import Runtime
 from ..services.spec import MethodSpec
 from ..telemetry import Counter, Family, Histogram, gauge
@@ -119,6 +120,11 @@ class Gateway:
         self.topics.end()
         for guard in tuple(self._running):
             guard.close()
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield Usage("http", "requests", self.running, self._config.max_requests)
+        yield Usage("http", "topic streams", len(self.topics.open), self._config.max_topic_streams)
 
     def collect(self) -> list[Family]:
         """Return the gateway's own metrics."""

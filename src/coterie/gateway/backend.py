@@ -91,6 +91,6 @@ class Backend(Protocol):
         """Return why the node should get no requests now, one sentence for each reason."""
         ...
 
-    def collect(self) -> Iterable[Family]:
-        """Return the node's own metrics."""
+    def collect(self, gateway: Iterable[Family] = ()) -> Iterable[Family]:
+        """Return the node's metrics, including those of the `gateway`."""
         ...

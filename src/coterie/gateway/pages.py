@@ -93,7 +93,7 @@ class Pages:
 
     def _metrics(self, exchange: Exchange) -> Page:
         accept = exchange.headers.get(b"accept", b"").decode("latin-1")
-        text, content_type = render([*self._collect(), *self._backend.collect()], accept)
+        text, content_type = render(self._backend.collect(self._collect()), accept)
         return Page(200, content_type.encode(), text)
 
 

@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 from array import array
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -19,9 +20,10 @@ import msgspec
 from ..errors import InvalidConfiguration
 from ..forks import keep_from_children, return_to_children
 from ..ports import Clock
+from ..ports.usage import Usage
 from ..runtime import Runtime
 from ..runtime.addresses import is_loopback
-from ..telemetry import Family, Sample, gauge
+from ..telemetry import Family, counters, gauge
 from .app import Gateway
 from .backend import Backend
 from .config import LOOPBACK_HOSTS, GatewayConfig
@@ -219,20 +221,23 @@ class HttpServer:
             connection.sweep(now)
         self._timer = loop.call_later(_TICK_S, self._tick)
 
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        if self._server is not None:
+            yield Usage("http", "connections", len(self._shared.open), self._config.max_connections)
+
     def _collect(self) -> list[Family]:
         if self._server is None:
             return []
         shared = self._shared
         ends = (("malformed", shared.malformed), ("refused", shared.refused), ("overdue", shared.overdue))
-        samples = tuple(Sample((reason,), count) for reason, count in ends)
         return [
             gauge("coterie_http_connections", "Open HTTP connections.", len(shared.open)),
-            Family(
-                name="coterie_http_bad_connections_total",
-                kind="counter",
-                help="HTTP connections that the server has ended, by reason.",
-                labels=("reason",),
-                samples=samples,
+            counters(
+                "coterie_http_bad_connections_total",
+                "HTTP connections that the server has ended.",
+                ("reason",),
+                {(reason,): count for reason, count in ends},
             ),
         ]
 

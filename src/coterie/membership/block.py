@@ -14,7 +14,7 @@ from typing import Any
 from ..background import Background
 from ..errors import CoterieError
 from ..runtime import Block, Runtime, ask
-from ..telemetry import Family, gauge
+from ..telemetry import Family, counter, gauge
 from ..version import __version__
 from .directory import MemberDirectory
 from .machine import Event, EventKind, Member, MemberState
@@ -135,6 +135,8 @@ class MembershipBlock(Block):
 
     def collect(self) -> Iterable[Family]:
         yield gauge("coterie_members", "Members that this node sees.", len(self.membership.view.members))
+        lost = self.membership.leases_lost
+        yield counter("coterie_member_leases_lost_total", "How often the node's membership expired.", lost)
 
     def status(self) -> Mapping[str, Any]:
         return {"members": len(self.membership.view.members)}

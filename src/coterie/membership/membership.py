@@ -61,6 +61,7 @@ class Membership:
         self.me: Member | None = None
         self.fresh: bool = False
         """Whether the view follows the Store now."""
+        self.leases_lost: int = 0
         self._store = store
         self._prefix = prefix
         self._clock = clock
@@ -187,6 +188,7 @@ class Membership:
                 await self._lease.renew()
             except LeaseLost:
                 _log.warning("the lease of this member has expired: the node was silent for too long")
+                self.leases_lost += 1
                 self._lease = None
             else:
                 await self._restore(self.me, self._lease)

@@ -133,7 +133,7 @@ class MountedNode:
                 node = Node(self._app, self._config)
                 await node.start()
                 self._node, self._call = node, node.call
-                self._gateway = self._open_gateway(node)
+                self._gateway = node.metrics.gateway = self._open_gateway(node)
             return self._gateway
 
     def _open_gateway(self, node: Node) -> Gateway:

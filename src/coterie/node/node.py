@@ -13,12 +13,13 @@ from ..ports import Clock, Entropy
 from ..runtime import Block, NodeConfig, Observer, Ports, Runtime
 from ..runtime.addresses import advertised_http
 from ..services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
-from ..telemetry import Family, gauge
+from ..telemetry import Family
 from ..topics import Subscription, Topic
 from ..topics.reading import Tail
 from ..version import __version__
 from .blocks import BLOCKS
 from .facts import NodeFacts
+from .metrics import NodeMetrics
 from .opening import open_runtime
 
 if TYPE_CHECKING:
@@ -51,12 +52,12 @@ class Node:
         self.config: NodeConfig = config or NodeConfig()
         self.runtime: Runtime
         """The blocks at work, from `start` on."""
+        self.metrics: NodeMetrics
         self._given = ports
         self._blocks = tuple(blocks)
         self._observers = tuple(observers)
         self._stack = AsyncExitStack()
         self._http: HttpServer | None = None
-        self._began_s = 0.0
         self._started = False
         self._draining = False
         self._closed = False
@@ -83,13 +84,15 @@ class Node:
         self._started = True
         runtime.fail = self._fail
         try:
-            self._began_s = runtime.ports.clock.monotonic()
+            self.metrics = NodeMetrics(runtime, lambda: not self.ready())
+            self._stack.push_async_callback(self.metrics.close)
             runtime.control.answer("facts", self.facts)
             CURRENT.set(runtime.call)
             await runtime.prepare()
             if self.config.http != "off":
                 await self._start_http()
             await runtime.run()
+            self.metrics.start()
         except BaseException:
             await self.close()
             raise
@@ -101,6 +104,7 @@ class Node:
             self.config.gateway, address=self.config.http, token=self.config.http_token
         )
         self._http = HttpServer(self, config, clock=self.clock, runtime=self.runtime)
+        self.metrics.gateway, self.metrics.server = self._http.gateway, self._http
         await self._http.start()
         self._stack.push_async_callback(self._http.close)
         address = advertised_http(self._http.address, self.config.advertise)
@@ -199,7 +203,7 @@ class Node:
             name=self.name,
             app=self.app.name,
             version=__version__,
-            uptime_s=round(self.clock.monotonic() - self._began_s, 3),
+            uptime_s=round(self.metrics.uptime_s, 3),
             ready=not reasons,
             reasons=reasons,
             engines={engine.name: dict(engine.statistics()) for engine in self.runtime.ports.engines},
@@ -270,13 +274,6 @@ class Node:
             return ["the node is draining"]
         return self.runtime.not_ready()
 
-    def collect(self) -> Iterable[Family]:
-        """Return the node's metrics."""
-        yield from self.runtime.collect()
-        yield gauge("coterie_node_ready", "Whether the node is ready for traffic.", not self.ready())
-        uptime_s = self.clock.monotonic() - self._began_s
-        yield gauge("coterie_node_uptime_seconds", "How long the node has been up.", uptime_s)
-        for engine in self.runtime.ports.engines:
-            for name, value in engine.statistics().items():
-                if not isinstance(value, str):
-                    yield gauge(f"coterie_engine_{engine.name}_{name}", f"{engine.name}: {name}.", value)
+    def collect(self, gateway: Iterable[Family] = ()) -> Iterable[Family]:
+        """Return the node's metrics, and with them those of the `gateway` that asks."""
+        return self.metrics.collect(gateway)

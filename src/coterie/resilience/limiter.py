@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 
 from ..errors import DeadlineExceeded, Outcome, Overloaded
+from ..ports.usage import Usage
 from .limit import AdaptiveLimit, AdaptiveLimitConfig
 from .queue import AdmissionQueue, Priority, QueueConfig, Waiting
 
@@ -24,6 +26,7 @@ class Limiter:
         self.state: AdaptiveLimit = AdaptiveLimit(config, now=self._loop.time())
         self._queue: AdmissionQueue[asyncio.Future[None]] = AdmissionQueue(queue)
         self._name = name
+        self._length = (queue or QueueConfig()).length
         self._timer: asyncio.TimerHandle | None = None
         self.refused: int = 0
         """How many calls were refused so far."""
@@ -32,6 +35,11 @@ class Limiter:
     def waiting(self) -> int:
         """How many calls wait now."""
         return len(self._queue)
+
+    def usage(self, side: str, name: str) -> Iterator[Usage]:
+        """Yield how much of the limit and of the queue is in use. `side` is `server` or `client`."""
+        yield Usage(f"{side}_calls", name, self.state.under_way, self.state.limit)
+        yield Usage(f"{side}_queue", name, self.waiting, self._length)
 
     def enter_nowait(self) -> bool:
         """Admit a call if there is room and no other call waits; return whether it is admitted."""

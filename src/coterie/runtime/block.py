@@ -10,7 +10,8 @@ import msgspec
 from ..errors import Unsupported
 from ..ports import Consistency, Durability, StoreGuarantees
 from ..ports.store import Entry
-from ..telemetry import Family
+from ..ports.usage import Usage
+from ..telemetry import Family, Key, Reading
 from .config import NodeConfig
 from .declarations import Declarations
 
@@ -110,8 +111,16 @@ class Block:
         """Return why the node should get no traffic now, one sentence a reason."""
         return ()
 
+    def readings(self) -> Iterable[tuple[Key, Reading]]:
+        """Return the rate, errors and duration of the block's work. The node asks every few seconds."""
+        return ()
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full the block's queues and pools are."""
+        return ()
+
     def collect(self) -> Iterable[Family]:
-        """Return the metrics of the block."""
+        """Return the block's other metrics. The node asks only at a scrape or a push."""
         return ()
 
     def status(self) -> Mapping[str, Any]:

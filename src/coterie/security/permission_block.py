@@ -12,6 +12,7 @@ import msgspec
 from ..background import Background, wait_at_most
 from ..context import Principal
 from ..errors import Outcome, Unavailable
+from ..ports.usage import Usage
 from ..runtime import Block, Runtime
 from ..telemetry import Counter, Family, gauge
 from .audit import START, AuditEvent, AuditLog, Checkpoint
@@ -133,6 +134,9 @@ class PermissionBlock(Block):
 
     async def close(self) -> None:
         await self._background.stop()
+
+    def queues(self) -> Iterable[Usage]:
+        yield Usage("audit", "events", len(self._pending), _MAX_PENDING)
 
     def collect(self) -> Iterable[Family]:
         yield self._denials.family()

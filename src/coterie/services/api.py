@@ -5,7 +5,7 @@ from .binding import Directory, ServiceBinding
 from .block import ServiceBlock
 from .client import ClientSpec, make_client, quorum
 from .declarations import ServiceDeclarations
-from .dispatch import Dispatcher, MethodStatistics
+from .dispatch import Dispatcher
 from .instances import Instance, Instances
 from .ledger import ReplyLedger
 from .overrides import Sourced
@@ -14,6 +14,7 @@ from .policies import Policies, idempotent, policy
 from .quorums import Quorum, Replicated
 from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, admission_of, describe
+from .statistics import MethodStatistics
 
 __all__ = [
     "Admission",

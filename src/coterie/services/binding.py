@@ -122,8 +122,9 @@ class ServiceBinding:
             pause_s = self._remote.failed(pending, peer, error, now, timeout_s)
         else:
             ended = time()
-            if ended < peer.quiet_until and ended - now <= peer.peak_s:
+            if ended < peer.quiet_until and (took_s := ended - now) <= peer.peak_s:
                 peer.fine += 1
+                peer.seconds += took_s
             else:
                 router.succeeded(peer, ended, ended - now)
             return method.decode_result(reply)

@@ -10,13 +10,14 @@ from typing import Any, cast
 
 import msgspec
 
-from ..membership import MemberDirectory
+from ..membership import MemberDirectory, MembershipBlock
 from ..ports.store import Entry
+from ..ports.usage import Usage, queues_of
 from ..ports.wire import Listener
-from ..resilience import Balancer, Local
+from ..resilience import Balancer, Limiter, Local
 from ..runtime import Block, Kind, NodeConfig, Observer, PolicyEvent, PolicyEventKind, Runtime
 from ..runtime.addresses import advertised
-from ..telemetry import Counter, Family
+from ..telemetry import Counter, Family, Key, Reading
 from .admission import Admissions
 from .binding import ServiceBinding
 from .client import ClientSpec
@@ -27,6 +28,7 @@ from .ledger import ReplyLedger, is_retained
 from .observed import ObservedBinding, ObservedDispatcher
 from .plans import Plans
 from .policies import Policies
+from .routing import Router
 from .spec import ServiceSpec
 
 __all__ = ["PolicyMetrics", "ServiceBlock"]
@@ -75,6 +77,7 @@ class ServiceBlock(Block):
         self._admissions = Admissions(app=self.app.admission, overrides=runtime.config.admission)
         self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
         self._bindings: list[ServiceBinding] = []
+        self._plans: list[tuple[ClientSpec, Plans]] = []
         self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
@@ -109,6 +112,7 @@ class ServiceBlock(Block):
             listener=operations.event,
             attempts=operations.attempts,
         )
+        self._plans.append((client, plans))
         options: dict[str, Any] = {
             "directory": runtime.bindings[MemberDirectory],
             "channels": runtime.channels,
@@ -184,6 +188,28 @@ class ServiceBlock(Block):
             await self._listener.close()
         await self.ledger.close()
         await self._instances.aclose()
+
+    def readings(self) -> Iterable[tuple[Key, Reading]]:
+        if self.dispatcher is not None:
+            for target, each in self.dispatcher.statistics.items():
+                yield ("method", target.rpartition(".")[0], target), each.reading(each.pending)
+        names = {member.address: member.name for member in self.runtime.block(MembershipBlock).members}
+        for client, plans in self._plans:
+            for router in plans.parts(Router):
+                for address, reading in router.readings():
+                    if (
+                        address in names or client.provider is not None
+                    ):  # Another app's nodes have no names here.
+                        yield ("peer", client.service.name, names.get(address, address)), reading
+
+    def queues(self) -> Iterable[Usage]:
+        yield from queues_of(self._listener)
+        if self.dispatcher is not None:
+            for name, limiter in self.dispatcher.limiters.items():
+                yield from limiter.usage("server", name)
+        for client, plans in self._plans:
+            for limiter in plans.parts(Limiter):
+                yield from limiter.usage("client", client.service.name)
 
     def collect(self) -> Iterable[Family]:
         if self.dispatcher is not None:

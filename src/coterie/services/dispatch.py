@@ -29,14 +29,15 @@ from ..ports.wire import Failure, Handlers, Request
 from ..resilience import Limiter, Priority
 from ..resilience.stepping import within
 from ..runtime import Control, Execution, Operations, PolicyEvent, PolicyEventKind
-from ..telemetry import LATENCY_BUCKETS_S, Distribution, Family, Sample
+from ..telemetry import LATENCY_BUCKETS_S, Family
 from .admission import Admissions
 from .ledger import ReplyLedger
 from .outcomes import StreamCutoff, correct_outcome, too_late
 from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ServiceSpec
+from .statistics import MethodStatistics, call_families
 
-__all__ = ["Dispatcher", "Hosted", "MethodStatistics"]
+__all__ = ["Dispatcher", "Hosted"]
 
 _log = logging.getLogger("coterie.services")
 _astuple = msgspec.structs.astuple
@@ -49,33 +50,6 @@ _MOST_TARGETS = 10_000
 """For how many targets the node remembers how to read a call. Each set of arguments makes another one."""
 _TICK_S = 0.001
 """The resolution of uvloop's timers: a deadline may pass this much early."""
-
-
-class MethodStatistics:
-    """What a method has done since the node started."""
-
-    __slots__ = ("began", "counts", "failures", "seconds")
-
-    def __init__(self) -> None:
-        self.began: int = 0
-        """How many calls were answered or are being answered."""
-        self.seconds: float = 0.0
-        self.counts: list[int] = [0] * (len(LATENCY_BUCKETS_S) + 1)
-        self.failures: dict[str, int] = {}
-
-    @property
-    def pending(self) -> int:
-        """How many calls are being answered."""
-        return self.began - sum(self.counts)
-
-    def ended(self, seconds: float) -> None:
-        """Count the end of a call that had begun."""
-        self.seconds += seconds
-        self.counts[bisect_left(LATENCY_BUCKETS_S, seconds)] += 1
-
-    def failed(self, code: str) -> None:
-        """Count an error."""
-        self.failures[code] = self.failures.get(code, 0) + 1
 
 
 class Hosted:
@@ -139,7 +113,7 @@ class Dispatcher:
         self._control = control or Control()
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
-        self._limiters: dict[str, Limiter] = {}
+        self.limiters: dict[str, Limiter] = {}
         self._methods: dict[str, Hosted] = {}
         for spec in specs.values():
             self._host(spec, instances[spec.name], admissions or Admissions())
@@ -159,7 +133,7 @@ class Dispatcher:
         if admission.limit is None:
             return ()
         limiter = Limiter(admission.limit, admission.queue, name=f"{name} on {self._node}")
-        self._limiters[name] = limiter
+        self.limiters[name] = limiter
         return (limiter,)
 
     def handlers(self) -> Handlers:
@@ -353,7 +327,7 @@ class Dispatcher:
         try:
             accepted = hosted, hosted.spec.decoder(target)
         except NotFound as error:
-            hosted.statistics.failed(error.code)
+            hosted.statistics.refused(error.code)
             raise _refusal(error) from None
         known = self._streams if streaming else self._unary
         if len(known) < _MOST_TARGETS:
@@ -370,7 +344,7 @@ class Dispatcher:
     def _unreadable(hosted: Hosted, target: str, error: BaseException) -> Failure:
         """Return the refusal of arguments that are not of the declared types, at least in this version."""
         refused = error if isinstance(error, NotFound) else hosted.spec.bad_argument(target, str(error))
-        hosted.statistics.failed(refused.code)
+        hosted.statistics.refused(refused.code)
         return _refusal(refused)
 
     async def _enter(self, hosted: Hosted, deadline: float | None) -> None:
@@ -388,7 +362,7 @@ class Dispatcher:
             # The call did not begin. `retry_after_s` lets the caller go to another node.
             if isinstance(error, Overloaded) and error.retry_after_s is None:
                 error.retry_after_s = _COME_BACK_S
-            hosted.statistics.failed(error.code)
+            hosted.statistics.refused(error.code)
             if isinstance(error, Overloaded):
                 self._operations.event(PolicyEvent(PolicyEventKind.SHED, hosted.spec.target))
             raise
@@ -425,48 +399,14 @@ class Dispatcher:
             return found[0]
         return error.code if isinstance(error, CoterieError) else "internal"
 
+    @property
+    def statistics(self) -> dict[str, MethodStatistics]:
+        """What each method has done, by its target."""
+        return {name: hosted.statistics for name, hosted in self._methods.items()}
+
     def collect(self) -> Iterable[Family]:
-        """Return calls, failures, latency and calls under way by method, and limits by service."""
-        methods = [(name, hosted.statistics) for name, hosted in self._methods.items()]
-        yield Family(
-            name="coterie_calls_failed_total",
-            kind="counter",
-            help="Calls that ended with an error, by its code.",
-            labels=("method", "code"),
-            samples=tuple(Sample((n, code), count) for n, s in methods for code, count in s.failures.items()),
-        )
-        yield Family(
-            name="coterie_calls_pending",
-            kind="gauge",
-            help="Calls that are being answered.",
-            labels=("method",),
-            samples=tuple(Sample((n,), s.pending) for n, s in methods),
-        )
-        yield Family(
-            name="coterie_call_duration_seconds",
-            kind="histogram",
-            help="How long methods took to answer.",
-            labels=("method",),
-            samples=tuple(
-                Sample((n,), Distribution(LATENCY_BUCKETS_S, tuple(s.counts), s.seconds)) for n, s in methods
-            ),
-        )
-        if not self._limiters:
-            return
-        yield Family(
-            name="coterie_service_limit",
-            kind="gauge",
-            help="How many calls to a service, or a method, this node answers at once; learned if adaptive.",
-            labels=("service",),
-            samples=tuple(Sample((name,), each.state.limit) for name, each in self._limiters.items()),
-        )
-        yield Family(
-            name="coterie_service_waiting",
-            kind="gauge",
-            help="Calls that wait for the limit of their service or method.",
-            labels=("service",),
-            samples=tuple(Sample((name,), each.waiting) for name, each in self._limiters.items()),
-        )
+        """Return failures and calls under way by method, and limits by service."""
+        return call_families(self.statistics, self.limiters)
 
 
 def _refusal(error: CoterieError) -> Failure:

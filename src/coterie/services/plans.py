@@ -125,6 +125,10 @@ class Plans:
         """Return the plan of each method by its name. An event loop must be running."""
         return {method.name: self._plan(method) for method in self._spec.methods.values()}
 
+    def parts(self, kind: type[T]) -> list[T]:
+        """Return the shared parts of one type, such as the routers."""
+        return [part for part in self._shared.values() if isinstance(part, kind)]
+
     def _plan(self, method: MethodSpec) -> MethodPlan:
         policy = self._policy_of(method)
         router = self._share(("breaker", policy.breaker, policy.ejection), lambda: self._router(policy))

@@ -9,7 +9,7 @@ first (a `Balancer` over `Loads`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from ..membership import Endpoint
 from ..resilience import (
@@ -25,6 +25,7 @@ from ..resilience import (
     Target,
 )
 from ..resilience.balance import Load
+from ..telemetry import Reading
 
 __all__ = ["Peer", "Router"]
 
@@ -42,10 +43,10 @@ class Peer:
     """One endpoint, as its callers in this process know it.
 
     A call adds 1 to `load.pending` when it begins, and removes it at its end. A call that succeeds before
-    `quiet_until` within `peak_s` only adds 1 to `fine`. For any other end there is a method of the router.
+    `quiet_until` within `peak_s` only adds to `fine` and `seconds`. The router counts any other end.
     """
 
-    __slots__ = ("address", "breaker", "fine", "load", "peak_s", "quiet_until")
+    __slots__ = ("address", "breaker", "calls", "errors", "fine", "load", "peak_s", "quiet_until", "seconds")
 
     def __init__(self, address: str, load: Load, breaker: Breaker | None) -> None:
         self.address: str = address
@@ -54,6 +55,17 @@ class Peer:
         self.fine: int = 0
         self.quiet_until: float = -math.inf
         self.peak_s: float = 0.0
+        self.calls: int = 0
+        """How many attempts were answered or have failed, in addition to `fine`."""
+        self.errors: int = 0
+        self.seconds: float = 0.0
+        """How long all of them took."""
+
+    def count(self, took_s: float, *, failed: bool) -> None:
+        """Count an attempt for the metrics."""
+        self.calls += 1
+        self.errors += failed
+        self.seconds += took_s
 
 
 class Router:
@@ -101,6 +113,12 @@ class Router:
         self._peers = {address: self._peers.get(address) or self._peer(address) for address in addresses}
         self.only = self._peers[addresses[0]] if len(addresses) == 1 else None
 
+    def readings(self) -> Iterator[tuple[str, Reading]]:
+        """Yield the attempts at each endpoint so far, by its address."""
+        for address, peer in self._peers.items():
+            calls = peer.calls + peer.fine
+            yield address, Reading(calls, peer.errors, peer.seconds, (calls,))
+
     def _peer(self, address: str) -> Peer:
         breaker = None if self._ejection is None else self._ejection.of(address)
         return Peer(address, self._loads.of(address), breaker)
@@ -137,6 +155,7 @@ class Router:
 
     def succeeded(self, peer: Peer, now: float, took_s: float) -> None:
         """Count a call that was answered at `now` after `took_s`."""
+        peer.count(took_s, failed=False)
         self._loads.measured(peer.load, now, took_s, failed=False)
         quiet = True
         if peer.breaker is not None:
@@ -150,6 +169,7 @@ class Router:
 
         It counts as slow as well, so that other endpoints are preferred at once.
         """
+        peer.count(took_s, failed=True)
         self._loads.measured(peer.load, now, took_s, failed=True)
         if peer.breaker is not None:
             self._record(peer, peer.breaker, now, took_s, failed=True)
@@ -179,6 +199,7 @@ class Router:
         The more often that happens, the more other endpoints are preferred. The breaker does not count it:
         without this endpoint the others would be overloaded next.
         """
+        peer.count(took_s, failed=True)
         usual_s = max(peer.load.latency.seconds, took_s, _LEAST_S)
         self._loads.measured(peer.load, now, min(_OUTRUN * usual_s, _REFUSED_S), failed=False)
         if peer.breaker is not None:
@@ -196,6 +217,7 @@ class Router:
         assert self._ejection is not None  # noqa: S101 - the breaker is one of its
         if peer.fine:
             breaker.succeeded(now, peer.fine)
+            peer.calls += peer.fine
             peer.fine = 0
         changed = self._ejection.record(peer.address, now, failed=failed, took_s=took_s, breaker=breaker)
         if changed is not None:

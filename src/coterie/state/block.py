@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..ports import Durability, Store
+from ..ports.usage import Usage, queues_of
 from ..runtime import (
     Block,
     Declarations,
@@ -69,10 +70,16 @@ class StateBlock(Block):
         if self._coordinator is not None and self.runtime.app.declared(Database):
             self._coordinator.run()
 
+    def queues(self) -> Iterable[Usage]:
+        return queues_of(*map(self.runtime.bindings.get, self.runtime.app.declared(Database).values()))
+
     def collect(self) -> Iterable[Family]:
         if self._coordinator is not None and self.runtime.app.declared(Database):
-            told = "Transactions that not all databases have ended yet."
-            yield gauge("coterie_transactions_in_doubt", told, self._coordinator.in_doubt)
+            yield gauge(
+                "coterie_transactions_in_doubt",
+                "Transactions that not all databases have ended yet.",
+                self._coordinator.in_doubt,
+            )
 
     async def close(self) -> None:
         if self._coordinator is not None:

@@ -5,9 +5,10 @@ prometheus_client is imported at the first scrape, not when a node starts: it co
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .metrics import Distribution, Family
 
@@ -63,6 +64,13 @@ def _metric(family: Family) -> Metric:
     return metric
 
 
-def _cumulative(distribution: Distribution) -> list[tuple[str, float]]:
-    bounds = [*(str(bound) for bound in distribution.bounds), "+Inf"]
-    return list(zip(bounds, map(float, accumulate(distribution.counts)), strict=True))
+def _cumulative(distribution: Distribution) -> list[Any]:
+    from prometheus_client.samples import Exemplar
+    from prometheus_client.utils import floatToGoString
+
+    bounds = map(floatToGoString, (*distribution.bounds, math.inf))
+    buckets: list[Any] = list(zip(bounds, map(float, accumulate(distribution.counts)), strict=True))
+    for index, each in (distribution.exemplars or {}).items():
+        ids = {"trace_id": each.trace_id, "span_id": each.span_id}
+        buckets[index] += (Exemplar(ids, each.value, each.time),)
+    return buckets

@@ -71,6 +71,11 @@ class Appender:
         self._size = 0
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def load(self) -> float:
+        """How full the queue is: 1 at the limit."""
+        return self._size / _MAX_WAITING_BYTES
+
     def add(self, record: Record) -> None:
         """Queue a record. Raises `Overloaded` if too many wait."""
         batches, size = self._batches, size_of(record)

@@ -13,12 +13,13 @@ from ..codec import fingerprint
 from ..errors import Unavailable, Unsupported
 from ..ports import Queue
 from ..ports.store import Entry
+from ..ports.usage import Usage, queues_of
 from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
-from ..telemetry import Counter, Family, gauge
+from ..telemetry import Counter, Family, Key, Meter, Reading, gauge
 from .consumer import Consumer
 from .delegation import assist
 from .external import ExternalLog
-from .facts import LagMetrics
+from .facts import LagMetrics, progress_of
 from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import INBOX, RELAY, Keys
@@ -93,6 +94,10 @@ class TopicBlock(Block):
             self._publishers[topic].sender = self._publishers[sender]
         if topics and runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
+            for subscription in subscriptions:
+                runtime.bindings[Meter, subscription] = Meter("group")
+                for event in ("dead", "lost"):  # From 0, so that an alert sees the first one.
+                    self._events.add((subscription.name, event), 0)
             self._native = {each: NativeGroup(runtime, each) for each in subscriptions if each.native}
             units = [
                 *(_unit(f"{RELAY}/{each.name}", each, partial(self._relay, each)) for each in topics),
@@ -187,12 +192,26 @@ class TopicBlock(Block):
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.close()
 
+    def readings(self) -> Iterable[tuple[Key, Reading]]:
+        for topic, publisher in self._publishers.items():
+            yield ("topic", topic.name), publisher.meter.reading()
+        if self._groups is not None:
+            lag = self._lag.by_subscription()
+            for name, each in self.runtime.app.declared(Subscription).items():
+                meter: Meter = self.runtime.bindings[Meter, each]
+                yield ("group", each.group, each.topic.name), meter.reading(lag[name])
+
+    def queues(self) -> Iterable[Usage]:
+        yield from queues_of(*self._publishers.values())
+        for owner in () if self._groups is None else self._groups.owned.values():
+            if (progress := progress_of(owner)) is not None:
+                yield Usage("consumer", owner.unit, progress.load, 1)
+
     def collect(self) -> Iterable[Family]:
         if self._groups is not None:
             yield self._events.family()
             yield from self._lag.collect()
-            told = "Partitions that this node works on."
-            yield gauge("coterie_partitions", told, len(self._groups.owned))
+            yield gauge("coterie_partitions", "Partitions that this node works on.", len(self._groups.owned))
 
     def status(self) -> Mapping[str, Any]:
         return {} if self._groups is None else {"partitions": len(self._groups.owned)}

@@ -122,6 +122,7 @@ class _Session:
         if self._commits and not subscription.batches:
             self._shared = SharedCommits(runtime, handler, checkpoint, progress, self._dispatch)
         self._loop = asyncio.get_running_loop()
+        self._monotonic = runtime.ports.clock.monotonic  # The loop's time may be in whole milliseconds.
         self._background = Background(runtime.ports.entropy.random)
         self._workers: dict[_Worker, asyncio.Task[None]] = {}
         self._slots: Counter[str] = Counter()
@@ -262,6 +263,8 @@ class _Session:
         """Handle one event after the other on this node. This is the hot path."""
         progress, owner, shared, journal = self.progress, self._owner, self._shared, self._checkpoint.journal
         call, time, handled = self._handler.call, self._loop.time, 0
+        ended, monotonic = self._handler.meter.ended, self._monotonic
+        began = monotonic()
         try:
             while progress.ready and not (self.finishing or worker.interrupted or (shared and shared.closed)):
                 worker.began, worker.generation = time(), owner.version
@@ -282,6 +285,11 @@ class _Session:
                     if shared is not None:
                         shared.group.forget()
                 progress.release(lane)
+                ended((now := monotonic()) - began)
+                began = now
+        except BaseException:
+            ended(monotonic() - began)
+            raise
         finally:
             self._handler.count("handled", handled)
 
@@ -297,11 +305,15 @@ class _Session:
         events = worker.events = [event for each, count in batch.items() for event in each.events[:count]]
         events.sort(key=attrgetter("offset"))
         worker.began, worker.generation = self._loop.time(), owner.version
-        if worker.address:
-            await delegate(worker.address, owner, self._checkpoint, events, lane.failures + 1)
-        else:
-            execution = EventExecution(self._checkpoint.journal, events, self._commits)
-            await self._handler.call(owner.partition, execution, lane.failures + 1)
+        began = self._monotonic()
+        try:
+            if worker.address:
+                await delegate(worker.address, owner, self._checkpoint, events, lane.failures + 1)
+            else:
+                execution = EventExecution(self._checkpoint.journal, events, self._commits)
+                await self._handler.call(owner.partition, execution, lane.failures + 1)
+        finally:
+            self._handler.meter.ended(self._monotonic() - began)
         self._done(batch)
 
     async def _linger(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -14,14 +15,25 @@ from ..errors import CoterieError
 from ..membership import MembershipBlock
 from ..ports.log import Bounds
 from ..runtime import Runtime, read_all
-from ..telemetry import Family, Sample
-from .groups import Groups
+from ..telemetry import Family, gauges
+from .consumer import Consumer
+from .groups import Groups, Ownership
 from .keys import Keys
+from .native import NativeConsumer
+from .progress import Progress
 from .publishing import Publisher
 from .subscription import Subscription
 from .topic import Topic
 
-__all__ = ["GroupFacts", "LagMetrics", "PartitionFacts", "TopicFacts", "facts_of", "with_rates"]
+__all__ = [
+    "GroupFacts",
+    "LagMetrics",
+    "PartitionFacts",
+    "TopicFacts",
+    "facts_of",
+    "progress_of",
+    "with_rates",
+]
 
 _SAMPLE_S = 10.0
 _LABELS = ("group", "topic", "partition")
@@ -126,31 +138,46 @@ async def with_rates(
     return msgspec.structs.replace(after, published_per_s=round(published / seconds, 1), groups=groups)
 
 
+def progress_of(owner: Ownership) -> Progress | None:
+    """Return what the consumer of a partition has in memory, if it has one that has started."""
+    worker = owner.worker.consumer if isinstance(owner.worker, NativeConsumer) else owner.worker
+    return worker.progress if isinstance(worker, Consumer) else None
+
+
 class LagMetrics:
-    """The lag of the partitions that a node owns. Sampling costs reads, so the first scrape starts it."""
+    """The lag of the partitions that a node owns.
+
+    Sampling costs reads. So until the first scrape, it leaves out partitions whose consumer is idle.
+    """
 
     def __init__(self, groups: Groups, background: Background) -> None:
         self._groups = groups
         self._background = background
+        self._scraped = False
         self._sampling: asyncio.Task[None] | None = None
         self._sampled: dict[str, tuple[tuple[str, ...], PartitionFacts]] = {}
         """Labels and facts, by the key of the owner's entry."""
 
     def collect(self) -> Iterable[Family]:
         """Return the latest samples."""
+        self._scraped = True
+        owned = self._latest().values()
+        events = {labels: facts.lag for labels, facts in owned}
+        yield gauges("coterie_group_lag_events", "Events that a group has yet to handle.", _LABELS, events)
+        ages = {labels: facts.oldest_s or 0 for labels, facts in owned}
+        yield gauges("coterie_group_lag_seconds", "The age of the oldest unhandled event.", _LABELS, ages)
+
+    def by_subscription(self) -> Counter[str]:
+        """Return how many events each subscription has yet to handle in this node's partitions."""
+        lag: Counter[str] = Counter()
+        for key, (_, facts) in self._latest().items():
+            lag[self._groups.owned[key].unit] += facts.lag
+        return lag
+
+    def _latest(self) -> dict[str, tuple[tuple[str, ...], PartitionFacts]]:
         if self._sampling is None and not self._groups.leaving:
             self._sampling = self._background.run("sampling the lag of groups", self._keep_sampling)
-        owned = [sample for key, sample in self._sampled.items() if key in self._groups.owned]
-        for name, field, text in (
-            ("coterie_group_lag_events", "lag", "Events that a group has yet to handle."),
-            (
-                "coterie_group_lag_seconds",
-                "oldest_s",
-                "The age of the oldest event that it has yet to handle.",
-            ),
-        ):
-            samples = tuple(Sample(labels, getattr(facts, field) or 0) for labels, facts in owned)
-            yield Family(name=name, kind="gauge", help=text, labels=_LABELS, samples=samples)
+        return {key: sample for key, sample in self._sampled.items() if key in self._groups.owned}
 
     async def _keep_sampling(self) -> NoReturn:
         runtime = self._groups.runtime
@@ -158,7 +185,9 @@ class LagMetrics:
         while True:
             sampled: dict[str, tuple[tuple[str, ...], PartitionFacts]] = {}
             for key, owner in tuple(self._groups.owned.items()):
-                if (each := subscriptions.get(owner.unit)) is not None:
+                progress = progress_of(owner)
+                wanted = self._scraped or progress is None or progress.count
+                if wanted and (each := subscriptions.get(owner.unit)) is not None:
                     with suppress(CoterieError):  # No sample is better than a stale one.
                         facts = await _partition(runtime, each.topic, each.group, owner.partition)
                         sampled[key] = (each.group, each.topic.name, str(owner.partition)), facts

@@ -19,7 +19,7 @@ from ..membership import MembershipBlock
 from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Operation, Runtime
-from ..telemetry import Counter
+from ..telemetry import Counter, Meter
 from .events import OMITTED, RESERVED, encode, event_of
 from .subscription import Subscription
 
@@ -54,6 +54,7 @@ class Handler:
     def __init__(self, runtime: Runtime, subscription: Subscription[Any], counter: Counter) -> None:
         self.subscription: Subscription[Any] = subscription
         self.observed: bool = runtime.operations.observed("handle")
+        self.meter: Meter = runtime.bindings[Meter, subscription]
         self._runtime = runtime
         self._counter = counter
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
@@ -61,6 +62,10 @@ class Handler:
     def count(self, what: str, events: int = 1) -> None:
         """Count events as `handled`, `failed`, `dead` or `lost`."""
         self._counter.add((self.subscription.name, what), events)
+        if what in {"handled", "failed"}:
+            self.meter.count += events
+        if what == "failed":
+            self.meter.errors += events
 
     def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
         """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""

@@ -70,7 +70,7 @@ class NativeConsumer:
     def __init__(self, group: NativeGroup, owner: Ownership, consumer: Consumer) -> None:
         self._group = group
         self._owner = owner
-        self._consumer = consumer
+        self.consumer: Consumer = consumer
         self._ports = owner.groups.runtime.ports
         self._key = owner.groups.keys.cursor(owner.unit, owner.partition)
         self._copied = -1
@@ -83,13 +83,13 @@ class NativeConsumer:
         copying = Background(self._ports.entropy.random)
         copying.run(f"committing the offset of {self._owner.unit} to its broker", self._keep_copying)
         try:
-            await self._consumer.run()
+            await self.consumer.run()
         finally:
             await copying.stop()
 
     async def finish(self, within_s: float) -> None:
         """Save the cursor, and tell the broker before it gives the partition to another member."""
-        await self._consumer.finish(within_s)
+        await self.consumer.finish(within_s)
         try:
             await self._copy_offset()
         except CoterieError as error:
@@ -111,7 +111,7 @@ class NativeConsumer:
     async def _keep_copying(self) -> None:
         while True:
             await asyncio.sleep(_COPY_S)
-            if (progress := self._consumer.progress) is not None and progress.position > self._copied:
+            if (progress := self.consumer.progress) is not None and progress.position > self._copied:
                 await self._copy_offset()
 
     async def _copy_offset(self) -> None:

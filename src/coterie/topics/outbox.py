@@ -49,6 +49,11 @@ class Outbox:
         """The partitions whose relays are being woken, and whether that has to be done once more."""
         runtime.control.serve(f"relay {topic}", int, self._woken)
 
+    @property
+    def full(self) -> bool:
+        """Whether the outbox of any partition refuses events."""
+        return bool(self._full)
+
     async def close(self) -> None:
         """Stop the work in the background. A caller first wakes the relays: it may just have published."""
         with suppress(TimeoutError):

@@ -16,8 +16,10 @@ from ..ports import Entropy, Log, Store
 from ..ports.external import ExternalTopic
 from ..ports.log import Bounds, ExpiringLog, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
+from ..ports.usage import Usage
 from ..runtime import Operations, Retention, Runtime
 from ..state.fencing import commit_fenced, commit_step
+from ..telemetry import Meter
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .events import with_header
 from .external import ExternalLog
@@ -73,6 +75,7 @@ class Publisher:
         self.sender: Publisher = self
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self.operations: Operations = runtime.operations
+        self.meter: Meter = Meter("topic")
         self._runtime = runtime
         self._topic = topic
         self._keys = keys
@@ -115,6 +118,12 @@ class Publisher:
     async def close(self) -> None:
         """Stop the work in the background."""
         await asyncio.gather(self.outbox.close(), *(each.close() for each in self._appenders.values()))
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        name = self._topic.name
+        yield Usage("publisher", name, max((each.load for each in self._appenders.values()), default=0), 1)
+        yield Usage("outbox", name, int(self.outbox.full), 1)
 
     def partition_of(self, key: str) -> int:
         """Return the partition of a key. Events without a key go to each partition in turn."""
@@ -185,7 +194,20 @@ class Publisher:
     async def _append(self, partition: int, records: Sequence[Record]) -> None:
         if not self._created:  # This also checks the number of partitions.
             await self.create()
-        await self.log.append(self.name, partition, records)
+        await self.append(partition, records)
+
+    async def append(self, partition: int, records: Sequence[Record]) -> None:
+        """Append records to the Log, and count them for the metrics."""
+        time = self._runtime.ports.clock.monotonic
+        began = time()
+        try:
+            await self.log.append(self.name, partition, records)
+        except CoterieError:
+            self.meter.errors += len(records)
+            raise
+        finally:
+            self.meter.count += len(records)
+            self.meter.ended(time() - began)
 
     # Through the outbox.
 

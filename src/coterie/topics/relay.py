@@ -148,7 +148,7 @@ class Relay:
         together = self._publisher.log.guarantees.max_append_records
         for first in range(0, len(records), together):
             part = records[first : first + together]
-            await self._publisher.log.append(self._publisher.name, self._owner.partition, part)
+            await self._publisher.append(self._owner.partition, part)
 
     async def _trim(self) -> None:
         """Delete the events that have expired by both this node's clock and the engine's."""

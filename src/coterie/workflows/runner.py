@@ -21,8 +21,9 @@ import msgspec
 from ..background import Background, cancel_and_wait, wait_at_most
 from ..errors import Conflict, CorruptData, CoterieError
 from ..ports.store import Check, Commit
+from ..ports.usage import Usage
 from ..runtime import Runtime, read_all
-from ..telemetry import Counter
+from ..telemetry import Counter, Meter
 from .keys import joined, path_in_index
 from .ownership import delete, stale_pieces
 from .places import Places
@@ -70,6 +71,7 @@ class Runner(Runs):
             "Runs of workflows: started, adopted, and how they ended.",
             ("workflow", "event"),
         )
+        self.meters: dict[str, Meter] = {name: Meter("workflow") for name in workflows}
         self._background = Background(runtime.ports.entropy.random)
         self._claiming: set[str] = set()
         self._names = {workflow.base for workflow in workflows.values()}
@@ -169,6 +171,11 @@ class Runner(Runs):
         """Whether the node is close to its limit of runs."""
         return len(self.runs) > 0.9 * _MOST_RUNS
 
+    @property
+    def usage(self) -> Usage:
+        """How many runs the node works on, and how many it may."""
+        return Usage("workflows", "runs", len(self.runs), _MOST_RUNS)
+
     def _owned(self, head: Head, **changes: Any) -> Head:
         """Return `head` with this node as the owner."""
         claim, began = f"{self._runtime.id}.{next(self._claims)}", head.began or self.clock.time()
@@ -213,10 +220,18 @@ class Runner(Runs):
             news.set()
         if run.head.status is not Status.RUNNING:
             self.events.add((run.head.workflow, run.head.status.value))
+            self._measure(run.head)
         if run.head.queue:
             self._has_places.set()
         if not run.head.has_ended or len(self.runs) == _MOST_RUNS - 1:
             self._due.set()  # There is room, or the run itself may be due again, such as to be undone.
+
+    def _measure(self, head: Head) -> None:
+        meter = self.meters[head.workflow]
+        meter.count += head.is_settled
+        meter.errors += head.status in {Status.FAILED, Status.PARKED}
+        if head.has_ended:  # By the wall clocks of up to two nodes.
+            meter.ended(max(0.0, head.ended - head.created))
 
     async def _take_due(self) -> NoReturn:
         """Take the runs whose time has come, forever."""

@@ -223,8 +223,8 @@ class SampleBackend:
     def ready(self) -> list[str]:
         return self.reasons
 
-    def collect(self) -> Iterable[Family]:
-        return [gauge("coterie_node_members", "Members of the cluster.", 3)]
+    def collect(self, gateway: Iterable[Family] = ()) -> Iterable[Family]:
+        return [*gateway, gauge("coterie_node_members", "Members of the cluster.", 3)]
 
 
 class Raw:

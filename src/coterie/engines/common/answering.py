@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 from math import inf
 from typing import Any, Generic, TypeVar
 
 from ...errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, ProtocolError, Unavailable
+from ...ports.usage import Usage
 from ...ports.wire import Handlers
 from .calls import (
     CANCELLED,
@@ -267,6 +268,11 @@ class CallListener(Generic[C]):
     @property
     def pending(self) -> int:
         return sum(len(connection.served) for connection in self.connections)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        for connection in self.connections:
+            yield Usage("wire", "calls", len(connection.served), connection.limits.max_in_flight)
 
     def forget(self, connection: C) -> None:
         """Let go of a connection that is lost."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from ...errors import Outcome, Overloaded, Unavailable
+from ...ports.usage import Usage
 from .shared import fail
 
 __all__ = ["Batcher", "ServerConfig"]
@@ -91,6 +92,10 @@ class Batcher(Generic[T, R]):
     def waiting(self) -> int:
         """How many requests were not sent yet."""
         return len(self._queue)
+
+    def usage(self, name: str) -> Usage:
+        """Return how full the queue is, under this name."""
+        return Usage("engine", name, len(self._queue), self._max_waiting)
 
     def ask(self, request: T, weight: float = 0.0) -> asyncio.Future[R]:
         """Return the future of the result of `request`.

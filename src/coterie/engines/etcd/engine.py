@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Iterable
+
+from ...ports.usage import Usage
 
 # gRPC reads this when it is imported. Without it, it writes to the terminal when this process starts another.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
@@ -51,6 +54,10 @@ class EtcdEngine:
             await client.close()
             raise
         return cls(client, EtcdStore(client, guarantees(members, version)))
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield Usage("engine", "etcd requests", self.client.under_way, self.client.config.max_waiting)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {

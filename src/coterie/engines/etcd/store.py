@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from contextlib import suppress
 
 from ...errors import Conflict, LeaseLost, Outcome, Unavailable
@@ -20,6 +21,7 @@ from ...ports.store import (
     validate_scan,
     validate_ttl,
 )
+from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.commits import is_lease, lease_lost, validate_numbers
 from .client import Client
@@ -67,6 +69,10 @@ class EtcdStore:
             self._get_all, client.config, max_batch=_MAX_OPS, merge_equal=True
         )
         self._closed = False
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield self._gets.usage("etcd reads")
 
     @property
     def guarantees(self) -> StoreGuarantees:

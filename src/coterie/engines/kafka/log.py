@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import accumulate, chain
 from typing import NamedTuple, TypeVar
 
@@ -21,6 +21,7 @@ from ...ports.log import (
     validate_records,
     validate_topic,
 )
+from ...ports.usage import Usage, queues_of
 from ..common.batching import Batcher
 from .clients import MAX_BATCH_BYTES, Appender, Place, Reader
 from .config import KafkaConfig
@@ -77,6 +78,11 @@ class KafkaLog:
         self._prefetcher = Prefetcher(config)
         self._leases: dict[Place, _Lease] = {}
         self._batch_bytes = _EXTERNAL_BATCH_BYTES if config.external else MAX_BATCH_BYTES
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield from queues_of(self.appenders, self.readers)
+        yield from (each.usage("kafka appends") for each in self._appends.values())
 
     @property
     def guarantees(self) -> LogGuarantees:

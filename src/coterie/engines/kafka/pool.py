@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, Protocol, TypeVar
 
 from ...errors import Outcome, Overloaded, Unavailable
+from ...ports.usage import Usage
 
 __all__ = ["Pool"]
 
@@ -39,6 +40,10 @@ class Pool(Generic[C]):
 
     def __len__(self) -> int:
         return len(self._clients)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield Usage("engine", "kafka clients", self._waiting, self._max_waiting)
 
     async def run(self, work: Callable[[C], R]) -> R:
         """Return what `work` returns for a client, in a thread. It must end within a bounded time.

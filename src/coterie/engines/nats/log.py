@@ -6,7 +6,7 @@ The store has the topics, and the offset up to which each partition was trimmed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -26,6 +26,7 @@ from ...ports.log import (
     validate_topic,
 )
 from ...ports.store import ABSENT, Check, Commit, Put
+from ...ports.usage import Usage, queues_of
 from .jetstream import ApiError
 from .notifications import Notifications, republish
 from .partition import SPAN, PartitionStream
@@ -62,6 +63,10 @@ class NatsLog:
         """Topics that this client has seen. Some may have been deleted since."""
         self._streams: dict[str, PartitionStream] = {}
         self._notifications = Notifications(engine.jetstream)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        return queues_of(*self._streams.values())
 
     @property
     def guarantees(self) -> LogGuarantees:

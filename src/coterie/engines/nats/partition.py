@@ -7,7 +7,7 @@ records are there, or none.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
 from itertools import accumulate, chain
 from typing import NamedTuple
@@ -17,6 +17,7 @@ import msgspec
 from ...errors import TooLarge
 from ...ports.entropy import Entropy
 from ...ports.log import Record, Segment, Stored
+from ...ports.usage import Usage
 from ..common.batching import Batcher
 from .jetstream import ApiError, JetStream, StoredMessage
 
@@ -78,6 +79,10 @@ class PartitionStream:
         )
 
     # Appending
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield self._appends.usage("nats appends")
 
     async def append(self, records: Sequence[Record]) -> int:
         """Append `records` and return the offset of the last."""

@@ -21,6 +21,7 @@ from ...ports.store import (
     validate_scan,
     validate_ttl,
 )
+from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import FeedWatch
@@ -76,6 +77,12 @@ class NatsStore:
         """Make the stream if need be."""
         await self.keyspace.open()
         self._leases = Leases(self.keyspace, self._engine.entropy, self._engine.config.operation_timeout_s)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield self._gets.usage("nats reads")
+        yield self._alone.usage("nats writes")
+        yield self._together.usage("nats writes")
 
     @property
     def guarantees(self) -> StoreGuarantees:

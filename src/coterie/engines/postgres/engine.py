@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -11,6 +11,7 @@ from ...errors import Conflict
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit
+from ...ports.usage import Usage
 from .config import PostgresConfig
 from .connection import Connection
 from .guarantees import Settings, guarantees
@@ -146,6 +147,11 @@ class PostgresEngine:
     def free_connection(self) -> Connection:
         """Return the connection for queries with the fewest pending statements."""
         return min(self._queries, key=lambda connection: connection.pending)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        for lane in (self.commits, self.contended, self.appends):
+            yield Usage("engine", "postgres writes", lane.queued, self.config.max_waiting)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {

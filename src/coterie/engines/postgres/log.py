@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ from ...ports.log import (
     validate_records,
     validate_topic,
 )
+from ...ports.usage import Usage
 from ..common.batching import Batcher
 from .lane import Answer
 
@@ -153,6 +154,10 @@ class PostgresLog:
         self._record_bytes = math.inf
         """The average size of the records that were read last."""
         self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield self._reads.usage("postgres reads")
 
     @property
     def guarantees(self) -> LogGuarantees:

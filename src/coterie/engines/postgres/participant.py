@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,6 +12,7 @@ import asyncpg
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration, Outcome, Overloaded, Unavailable
 from ...forks import keep_transport_from_children
 from ...ports.entropy import Entropy
+from ...ports.usage import Usage
 from .config import PostgresConfig
 from .connection import Connection, connect_errors, connect_options
 
@@ -111,6 +112,11 @@ class PostgresParticipant:
         self._entropy = entropy
         self._pool: Any = None
         self._ends: Connection | None = None
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        used = 0 if self._pool is None else self._pool.get_size() - self._pool.get_idle_size()
+        yield Usage("database", self._config.server_name, used, _MOST_CONNECTIONS)
 
     async def begin(self) -> PostgresBranch:
         config = self._config

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from ...errors import Conflict, Outcome, Unavailable
@@ -19,6 +20,7 @@ from ...ports.store import (
     validate_scan,
     validate_ttl,
 )
+from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import Feed, FeedWatch
@@ -60,6 +62,10 @@ class PostgresStore:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.feed: Feed = Feed(self, _nothing)
         self.changes: Changes = Changes(engine.polls, config, self.feed)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield self._gets.usage("postgres reads")
 
     @property
     def guarantees(self) -> StoreGuarantees:

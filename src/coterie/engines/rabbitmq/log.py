@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate, chain, count
@@ -25,6 +25,7 @@ from ...ports.log import (
     validate_records,
     validate_topic,
 )
+from ...ports.usage import Usage
 from ..common.batching import Batcher
 from .brokers import Brokers
 from .catalog import Catalog
@@ -55,6 +56,10 @@ class RabbitLog:
         self._catalog = Catalog(self.brokers, config.prefix, entropy)
         self._loop = asyncio.get_running_loop()
         self._appends: dict[tuple[str, int], Batcher[list[bytes], int]] = {}
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        return [each.usage("rabbitmq appends") for each in self._appends.values()]
 
     @property
     def guarantees(self) -> LogGuarantees:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 
 from ...background import Background
 from ...errors import CoterieError
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.usage import Usage
 from ..common.urls import tls_context
 from .client import Client
 from .config import RedisConfig
@@ -33,6 +35,7 @@ class RedisEngine:
     def __init__(self, config: RedisConfig, client: Client, server: Server, entropy: Entropy) -> None:
         self.client: Client = client
         self._version = server.version
+        self._max_waiting = config.max_waiting
         self._background = Background(entropy.random)
         self._follower = Follower(config, self._background)
         store, log = guarantees(server.durability, server.notes)
@@ -53,6 +56,10 @@ class RedisEngine:
             await client.close()
             raise
         return cls(config, client, inspector.first, entropy)
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        yield Usage("engine", "redis requests", self.client.waiting, self._max_waiting)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from collections.abc import Iterable
 from pathlib import Path
 
 from ...errors import InvalidConfiguration
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.usage import Usage
 from .config import SqliteConfig
 from .guarantees import guarantees
 from .log import SqliteLog
@@ -44,6 +46,11 @@ class SqliteEngine:
         except BaseException:
             await member.leave()
             raise
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full its queues and pools are."""
+        waiting = int(self.member.statistics()["operations_waiting"])
+        yield Usage("engine", "sqlite writes", waiting, self.member.config.max_queue)
 
     def statistics(self) -> dict[str, int | float | str]:
         path = self.member.config.path

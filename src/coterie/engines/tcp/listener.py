@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
+from collections.abc import Iterable
 from math import inf
 from pathlib import Path
 from typing import Any
 
 from ...errors import Outcome, Overloaded, PermissionDenied, Unavailable
 from ...forks import keep_from_children, return_to_children
+from ...ports.usage import Usage
 from ...ports.wire import Handlers
 from ..common.answering import Answering, CallListener
 from ..common.steps import Steps
@@ -149,6 +151,10 @@ class TcpListener(CallListener[AcceptedConnection]):
     @property
     def address(self) -> str:
         return str(self._address)
+
+    def queues(self) -> Iterable[Usage]:
+        yield from super().queues()
+        yield Usage("wire", "connections", len(self.connections), self.config.max_connections)
 
     def admit(self, connection: AcceptedConnection) -> Overloaded | None:
         """Take a new connection; return why it must be refused, if it must."""

@@ -45,6 +45,8 @@ _current_context = contextvars.copy_context
 class VirtualLoop(asyncio.SelectorEventLoop):
     """Runs callbacks, timers and tasks in virtual time, each in the scope that scheduled it."""
 
+    virtual_time: bool = True
+    """Tells nodes not to sample their metrics: a simulated month would take millions of samples."""
     _ready: deque[Handle]
     _scheduled: list[TimerHandle]
     _stopping: bool

@@ -1,0 +1,158 @@
+"""Gathers the metrics of a node, measures the lag of its event loop, and keeps the last hour."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from ..background import Background
+from ..ports.usage import Usage, queues_of
+from ..runtime import Runtime
+from ..telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, process
+from ..telemetry.history import (
+    DETAIL,
+    FRAME_S,
+    SUMMARIES,
+    Detail,
+    MetricHistory,
+    Period,
+    Periods,
+    Snapshot,
+    Summary,
+)
+from ..telemetry.red import red_families
+from ..version import __version__
+
+if TYPE_CHECKING:
+    from ..gateway import Gateway, HttpServer
+
+__all__ = ["NodeMetrics"]
+
+_PROBE_S = 0.25
+
+
+class NodeMetrics:
+    """The metrics of all parts of a node. `is_ready` says whether the node should get traffic."""
+
+    def __init__(self, runtime: Runtime, is_ready: Callable[[], bool]) -> None:
+        self.gateway: Gateway | None = None
+        self.server: HttpServer | None = None
+        self._runtime = runtime
+        self._is_ready = is_ready
+        self._monotonic = runtime.ports.clock.monotonic
+        self._began = self._monotonic()
+        self._simulated = getattr(asyncio.get_running_loop(), "virtual_time", False)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=60)
+        self._history = MetricHistory(
+            Snapshot(self._began, cpu_s=0.0 if self._simulated else process.cpu_s())
+        )
+        self._lag = Histogram("coterie_loop_lag_seconds", "How late the event loop ran a timer.")
+        self._worst_lag_s = 0.0
+        periods: Any = Periods
+        runtime.control.serve(DETAIL, Period, self._detail)
+        runtime.control.serve(SUMMARIES, periods, self._summaries)
+
+    @property
+    def uptime_s(self) -> float:
+        """How long the node has been up."""
+        return self._monotonic() - self._began
+
+    def start(self) -> None:
+        """Start the work in the background. A simulated node has none."""
+        if not self._simulated:
+            self._background.run("sampling metrics", self._keep_sampling)
+
+    async def close(self) -> None:
+        """Stop the work in the background. Idempotent."""
+        await self._background.stop()
+
+    def collect(self, gateway: Iterable[Family] = ()) -> list[Family]:
+        """Return all metrics of the node, including those of a `gateway`."""
+        families = [*red_families(self._readings()), *self._runtime.collect(), *self._own(), *self._engines()]
+        families += gateway
+        if not self._simulated:
+            families += process.process_families()
+        overflow = counter(
+            "coterie_metric_overflows_total",
+            "Updates that were counted under the label _other, because a metric had too many series.",
+            sum(family.overflow for family in families),
+        )
+        return [*families, overflow]
+
+    def _own(self) -> Iterator[Family]:
+        runtime, queues = self._runtime, self._queues()
+        yield gauges(
+            "coterie_node_info",
+            "Always 1. Its labels say which node this is.",
+            ("app", "node", "zone", "version"),
+            {(runtime.app.name, runtime.name, runtime.config.zone, __version__): 1},
+        )
+        yield gauge("coterie_node_ready", "Whether the node is ready for traffic.", self._is_ready())
+        yield gauge("coterie_node_uptime_seconds", "How long the node has been up.", self.uptime_s)
+        yield self._lag.family()
+        yield gauge("coterie_loop_tasks", "Tasks in the event loop.", len(asyncio.all_tasks()))
+        yield gauges(
+            "coterie_saturation_ratio",
+            "How full a queue or pool is: 1 at its limit.",
+            ("queue", "name"),
+            {(each.queue, each.name): each.ratio for each in queues},
+        )
+        yield gauge(
+            "coterie_history_bytes", "The size of the details in the last hour's metrics.", self._history.size
+        )
+        yield counter(
+            "coterie_history_dropped_total",
+            "Samples whose details were dropped for lack of room.",
+            self._history.dropped,
+        )
+
+    def _engines(self) -> Iterable[Family]:
+        families: dict[str, Family] = {}  # The Store and the Log may be two engines of one kind.
+        for engine in self._runtime.ports.engines:
+            for key, value in engine.statistics().items():
+                if not isinstance(value, str):
+                    name, kind = (
+                        f"coterie_engine_{engine.name}_{key}",
+                        counter if key.endswith("_total") else gauge,
+                    )
+                    families.setdefault(name, kind(name, f"{engine.name}: {key}.", value))
+        return families.values()
+
+    def _readings(self) -> dict[Key, Reading]:
+        readings: dict[Key, Reading] = {}
+        for block in self._runtime.blocks:
+            for key, reading in block.readings():
+                readings[key] = Reading.total((readings[key], reading)) if key in readings else reading
+        return readings
+
+    def _queues(self) -> list[Usage]:
+        engines = [part for each in self._runtime.ports.engines for part in (each, each.store, each.log)]
+        queues = queues_of(*self._runtime.blocks, *engines, self.gateway, self.server)
+        emptiest_first = sorted(queues, key=attrgetter("ratio"))
+        return list({(each.queue, each.name): each for each in emptiest_first}.values())
+
+    def _snapshot(self) -> Snapshot:
+        cpu_s, memory_bytes = (0.0, 0) if self._simulated else (process.cpu_s(), process.memory_bytes())
+        return Snapshot(
+            self._monotonic(), self._readings(), self._queues(), cpu_s, memory_bytes, self._worst_lag_s
+        )
+
+    async def _keep_sampling(self) -> NoReturn:
+        time = asyncio.get_running_loop().time
+        while True:
+            frame_ends = time() + FRAME_S
+            while (began := time()) < frame_ends:
+                await asyncio.sleep(_PROBE_S)
+                lag_s = max(0.0, time() - began - _PROBE_S)
+                self._lag.observe((), lag_s)
+                self._worst_lag_s = max(self._worst_lag_s, lag_s)
+            self._history.record(self._snapshot())
+            self._worst_lag_s = 0.0
+
+    async def _detail(self, period: Period) -> Detail | None:
+        return self._history.detail(self._snapshot(), period)
+
+    async def _summaries(self, periods: Periods) -> list[Summary | None]:
+        return self._history.summaries(self._snapshot(), periods)

@@ -1,0 +1,48 @@
+"""Metrics of the process, under the names that all Prometheus clients use."""
+
+from __future__ import annotations
+
+import gc
+import os
+import resource
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from .metrics import Family, counter, counters, gauge
+
+__all__ = ["cpu_s", "memory_bytes", "process_families"]
+
+
+def cpu_s() -> float:
+    """Return the processor time of all threads so far."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return usage.ru_utime + usage.ru_stime
+
+
+def memory_bytes() -> int:
+    """Return the resident memory. Without /proc, return its peak."""
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    except OSError:
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def process_families() -> Iterator[Family]:
+    """Yield processor time, memory, files, threads and garbage collections."""
+    yield counter("process_cpu_seconds_total", "Processor time, user and system.", cpu_s())
+    yield gauge("process_resident_memory_bytes", "Resident memory.", memory_bytes())
+    with suppress(OSError):  # Listing them takes one, and there may be none left.
+        yield gauge("process_open_fds", "Open file descriptors.", len(os.listdir("/dev/fd")))  # noqa: PTH208
+    yield gauge(
+        "process_max_fds", "The limit of file descriptors.", resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    )
+    yield gauge("python_threads", "Threads that Python knows.", threading.active_count())
+    yield counters(
+        "python_gc_collections_total",
+        "Runs of the garbage collector.",
+        ("generation",),
+        {(str(generation),): each["collections"] for generation, each in enumerate(gc.get_stats())},
+    )
