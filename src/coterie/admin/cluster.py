@@ -11,8 +11,9 @@ from typing import Generic, TypeVar
 from ..errors import CoterieError
 from ..membership import Member, MembershipBlock
 from ..runtime import Runtime, ask
+from .facts import NodeFacts, NodeStatus, status_of
 
-__all__ = ["TIMEOUT_S", "Answers", "ask_all", "members_of"]
+__all__ = ["TIMEOUT_S", "Answers", "ask_all", "members_of", "node_statuses"]
 
 T = TypeVar("T")
 
@@ -66,3 +67,15 @@ async def ask_all(
         else:
             answers.answered[member] = answer
     return answers
+
+
+async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
+    """Return each node's account of itself, or why it gave none."""
+    members = members_of(runtime)
+    answers = await ask_all(runtime, "facts", NodeFacts, timeout_s=timeout_s, members=members)
+    return [
+        status_of(member, answers.answered[member])
+        if member in answers.answered
+        else NodeStatus(member=member, facts=None, error=answers.failed[member])
+        for member in members
+    ]

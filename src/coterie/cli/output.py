@@ -9,11 +9,11 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..admin.text import moment, span
 from ..errors import CoterieError, InvalidArgument, RemoteError
 from .program import ProgramError
 
@@ -63,23 +63,6 @@ def console() -> Console:
 def echo(text: str, *, err: bool = False) -> None:
     """Print a line, at once: with its styles on a terminal, unless NO_COLOR (no-color.org) is set."""
     click.echo(text, err=err, color=False if os.environ.get("NO_COLOR") else None)
-
-
-def moment(seconds: float) -> str:
-    """Return a time, in seconds since 1970, for people: in UTC."""
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
-
-
-def span(seconds: float) -> str:
-    """Return a length of time for people."""
-    seconds = max(0.0, seconds)
-    if seconds < 1:
-        return f"{seconds * 1000:.0f} ms"
-    if seconds < 120:
-        return f"{seconds:.1f} s"
-    if seconds < 7200:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.0f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.0f} d"
 
 
 def visible(text: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import click
 
+from ..admin.text import counted
 from ..app import App
 from ..codec import UNENCODABLE
 from ..errors import InvalidArgument, most_similar
@@ -51,11 +52,6 @@ def confirm(consequence: str, *, json_: bool) -> None:
     if json_ or not sys.stdin.isatty():
         raise InvalidArgument(f"this needs confirmation: {consequence}", hint="add --yes")
     click.confirm(f"{consequence[0].upper()}{consequence[1:]}. Continue?", abort=True)
-
-
-def counted(count: int, noun: str) -> str:
-    """Return `1 event` or `2 events`."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def plain_value(topic: Topic[Any], value: object) -> Any:

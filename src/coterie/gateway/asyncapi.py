@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import urlsplit
 
+from ..codec.schemas import Schema, Schemas
 from ..topics import Subscription, Topic
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import TOPICS
-from .schemas import Schema, Schemas
 from .topics import PARAMETERS
 
 __all__ = ["asyncapi"]

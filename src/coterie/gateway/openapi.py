@@ -9,12 +9,12 @@ from typing import Any, cast
 import msgspec
 
 from ..codec import encode_hook
+from ..codec.schemas import REF, Schema, Schemas
 from ..resilience.keys import MAX_KEY
 from ..services.spec import MethodSpec, ParameterSpec
 from .backend import Backend, DeclaredErrors
 from .config import GatewayConfig
 from .problems import ArgumentFault, Problem
-from .schemas import REF, Schema, Schemas
 
 __all__ = ["openapi"]
 

@@ -1,11 +1,11 @@
 """Runs an app as one member of a cluster: the composition root."""
 
+from ..admin.facts import NodeFacts, NodeStatus
 from ..runtime import NodeConfig, Ports
 from ..runtime.config import resolve
 from .blocks import BLOCKS
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine, open_ports
-from .facts import NodeFacts, NodeStatus
 from .mount import MountedNode, asgi
 from .node import Node
 

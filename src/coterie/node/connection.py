@@ -8,12 +8,11 @@ import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
+from ..admin.facts import NodeStatus
 from ..context import CURRENT, Call
-from ..membership import MembershipBlock
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..runtime.config import resolve
 from .blocks import BLOCKS
-from .facts import NodeStatus, ask_all
 from .opening import open_runtime
 
 __all__ = ["Connection", "connect"]
@@ -27,8 +26,9 @@ class Connection:
 
     async def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
         """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
-        members = [m for m in self.runtime.block(MembershipBlock).members if m.address]
-        return await ask_all(self.runtime.ports.wire, members, timeout_s=timeout_s)
+        from ..admin.cluster import node_statuses
+
+        return await node_statuses(self.runtime, timeout_s=timeout_s)
 
 
 @asynccontextmanager

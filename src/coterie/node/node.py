@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from ..admin.facts import NodeFacts
 from ..context import CURRENT, Call, Metadata
 from ..errors import CoterieError, Outcome, Unavailable
 from ..ports import Clock, Entropy
@@ -18,7 +19,6 @@ from ..topics import Subscription, Topic
 from ..topics.reading import Tail
 from ..version import __version__
 from .blocks import BLOCKS
-from .facts import NodeFacts
 from .metrics import NodeMetrics
 from .opening import open_runtime
 

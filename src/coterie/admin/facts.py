@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable
 from typing import Any
 
 import msgspec
 
 from ..detection import DetectionStatus
-from ..errors import CoterieError
 from ..membership import Member
-from ..ports import Wire
-from ..runtime import ask_at
 
-__all__ = ["NodeFacts", "NodeStatus", "ask_all"]
+__all__ = ["NodeFacts", "NodeStatus", "status_of"]
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,20 +57,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-async def ask_all(wire: Wire, members: Iterable[Member], *, timeout_s: float) -> list[NodeStatus]:
-    """Ask all `members` at once for their facts."""
-
-    async def status(member: Member) -> NodeStatus:
-        try:
-            facts = await ask_at(wire, member.address, "facts", NodeFacts, timeout_s=timeout_s)
-        except CoterieError as error:
-            return NodeStatus(member=member, facts=None, error=str(error))
-        try:
-            _ = facts.calls, facts.pending, facts.members, facts.detection
-        except (LookupError, TypeError, ValueError, msgspec.DecodeError):
-            why = f"its answer cannot be read; it runs Coterie {facts.version}"
-            return NodeStatus(member=member, facts=None, error=why)
-        return NodeStatus(member=member, facts=facts)
-
-    ordered = sorted(members, key=lambda member: (member.name, member.id))
-    return list(await asyncio.gather(*(status(member) for member in ordered)))
+def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
+    """Return the status of a node that has answered. It has no facts if this version cannot read them."""
+    try:
+        _ = facts.calls, facts.pending, facts.members, facts.detection
+    except (LookupError, TypeError, ValueError, msgspec.DecodeError):
+        why = f"its answer cannot be read; it runs Coterie {facts.version}"
+        return NodeStatus(member=member, facts=None, error=why)
+    return NodeStatus(member=member, facts=facts)

@@ -1,0 +1,29 @@
+"""Times and counts as people read them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+__all__ = ["counted", "moment", "span"]
+
+
+def moment(seconds: float) -> str:
+    """Return a time, in seconds since 1970, for people: in UTC."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
+
+
+def span(seconds: float) -> str:
+    """Return a length of time for people."""
+    seconds = max(0.0, seconds)
+    if seconds < 1:
+        return f"{seconds * 1000:.0f} ms"
+    if seconds < 120:
+        return f"{seconds:.1f} s"
+    if seconds < 7200:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.0f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.0f} d"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return `1 event` or `2 events`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
