@@ -33,6 +33,7 @@ _COMMANDS = {
     "up": ("up", "Run several nodes of an app on this machine."),
     "call": ("call", "Call a method of a service."),
     "status": ("status", "Show which nodes run, and how they are."),
+    "trace": ("trace", "List recent traces, or show one across all nodes."),
     "map": ("maps", "Read and write strong maps."),
     "data": ("data", "Move the data of an app to another engine, or keep it in a file."),
     "rekey": ("rekey", "Re-encrypt stored values after a key rotation."),

@@ -55,6 +55,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     task: str = ""
     since: float = 0.0
     """Seconds since 1970, by the clock of the node."""
+    traceparent: str = ""
+    """The span that asks, if it is sampled. Those who wait for it link to it."""
 
 
 class Queued(msgspec.Struct, frozen=True):

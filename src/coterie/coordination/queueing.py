@@ -14,12 +14,14 @@ from contextlib import aclosing, asynccontextmanager
 import msgspec
 
 from ..background import backoff_s
+from ..context import CURRENT
 from ..errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Overloaded, Unavailable
 from ..ports.clock import Clock
 from ..ports.entropy import Entropy
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from ..resilience.stepping import within
 from ..runtime.names import quoted
+from ..telemetry.tracing import Span
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
 from .session import Session, Sessions
@@ -181,6 +183,7 @@ class Queues:
             owner=owner,
             task="" if task is None else task.get_name(),
             since=self._clock.time(),
+            traceparent=span.context.traceparent if (span := _sampled_span()) else "",
         )
         tail = self._tail(spec)
         puts = (Put(key, _encode(request), session.lease), Put(tail, b""))
@@ -196,11 +199,15 @@ class Queues:
         failures = 0
         while True:
             try:
-                state = decide(await self._checked_requests(spec, id_), id_)
+                queue = await self._checked_requests(spec, id_)
+                state = decide(queue, id_)
                 if isinstance(state, Granted):
                     return state
                 if isinstance(state, Removed):
                     raise LeaseLost(f"the place in the queue of {spec} was released by force")
+                if span := _sampled_span():
+                    for holder in sorted(queue, key=lambda each: each.version)[: spec.places]:
+                        span.link(holder.request.traceparent)
                 await self._wait_change(spec, state.ahead, id_)
                 failures = 0
             except Unavailable as error:
@@ -252,6 +259,11 @@ class Queues:
 
     def _tail(self, spec: QueueSpec) -> str:
         return f"{self.prefix}{spec.path}/tail"
+
+
+def _sampled_span() -> Span | None:
+    call = CURRENT.get(None)
+    return call.span if call and call.span and call.span.trace_id and call.span.sampled else None
 
 
 def _not_free(spec: QueueSpec) -> DeadlineExceeded:

@@ -21,6 +21,7 @@ from ..errors import Conflict, CoterieError, InvalidArgument, InvalidConfigurati
 from ..ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ..runtime import Attempts, Execution, Journal, Startable, follow
 from ..runtime.names import quoted
+from ..telemetry.tracing import Span, entered
 from .coordination import Coordination, bound
 from .cron import Schedule, due
 from .lease import Lease
@@ -274,6 +275,15 @@ class JobRunner:
         record = self._view.record
         return record is not None and bool(record.runs) and record.runs[-1].node == self._here.node
 
+    def _span(self, attempt: int) -> Span | None:
+        """Start a trace for one attempt, if it is sampled."""
+        tracer, name = self._here.operations.tracer, f"job {self._job.name}"
+        return (
+            tracer.start(name, "internal", {"coterie.attempt": attempt})
+            if tracer and tracer.samples(name)
+            else None
+        )
+
     async def _run(self, run: Run, tick: Tick) -> None:
         """Run the function until it succeeds or fails for good, and write down how it ended."""
         task = asyncio.current_task()
@@ -286,7 +296,10 @@ class JobRunner:
                 tries += 1
                 execution = self._execution(tick)
                 CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution))
-                with self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation:
+                with (
+                    entered(self._span(tries)),
+                    self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
+                ):
                     operation.result = await self._job.run(tick)
                 failure, pause_s = "", None
             except (Exception, asyncio.CancelledError) as error:

@@ -24,11 +24,12 @@ OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 _PREFLIGHT = [
     (
         b"access-control-allow-headers",
-        b"authorization, content-type, coterie-timeout, idempotency-key, traceparent",
+        b"authorization, content-type, coterie-timeout, idempotency-key, "
+        b"traceparent, tracestate, x-request-id",
     ),
     (b"access-control-max-age", b"600"),
 ]
-_EXPOSED = [(b"access-control-expose-headers", b"retry-after, www-authenticate")]
+_EXPOSED = [(b"access-control-expose-headers", b"retry-after, www-authenticate, x-request-id, server-timing")]
 
 
 class Access:

@@ -34,12 +34,13 @@ from .request import (
     Send,
     arguments,
     check_head,
-    metadata,
+    idempotency_key,
     read_body,
     timeout,
 )
 from .streams import send_stream
 from .topics import TopicStreams
+from .tracing import end_span, start_span
 
 __all__ = ["Gateway", "create_asgi"]
 
@@ -78,6 +79,8 @@ class Gateway:
         self._backend = backend
         self._monotonic = _loop_time if clock is None else clock.monotonic
         self._config = config
+        self._mounted = mounted
+        self._tracer = None if runtime is None else runtime.operations.tracer
         self._access = _access(config, runtime, mounted=mounted)
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
@@ -156,6 +159,9 @@ class Gateway:
             return
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
             await self._fail(exchange, error)
+        finally:
+            if exchange.span is not None:
+                end_span(exchange.span, exchange.status)
         self._count(exchange, method, self._monotonic() - started)
 
     def _admit(self, guard: RequestGuard) -> None:
@@ -184,7 +190,10 @@ class Gateway:
         if exchange.method != "POST":
             await exchange.answer_other_method(b"POST, OPTIONS")
             return
-        timeout_s, call_metadata = timeout(headers, method, self._config), metadata(headers)
+        start_span(self._tracer, exchange, mounted=self._mounted)
+        timeout_s, call_metadata = timeout(headers, method, self._config), exchange.metadata
+        if key := idempotency_key(headers):
+            call_metadata = msgspec.structs.replace(call_metadata or Metadata(), idempotency_key=key)
         if exchange.principal is not None:
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
             if method.streaming:

@@ -7,7 +7,8 @@ import math
 from http import HTTPStatus
 from typing import ClassVar
 
-from ..context import Principal
+from ..context import Metadata, Principal
+from ..telemetry.tracing import Span
 from .problems import HttpError
 from .request import Headers, Scope, Send
 
@@ -47,11 +48,13 @@ class Exchange:
         "expires",
         "extra",
         "headers",
+        "metadata",
         "method",
         "path",
         "principal",
         "root",
         "scope",
+        "span",
         "status",
         "stream",
     )
@@ -74,6 +77,9 @@ class Exchange:
         """When its credential expires, in seconds since 1970."""
         self.credential: str = ""
         """Where the Store keeps its API key or session; empty if its credential cannot be revoked."""
+        self.metadata: Metadata | None = None
+        """The trace context and the request id, if the request is a call."""
+        self.span: Span | None = None
         self.status: int = 0
         """The status that was sent; 0 before that."""
         self.stream: StreamFormat | None = None

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from ..codec import type_name
-from ..context import Metadata
 from ..errors import InvalidArgument, TooLarge
 from ..resilience.keys import MAX_KEY
 from ..services.spec import MethodSpec
@@ -26,7 +25,7 @@ __all__ = [
     "Send",
     "arguments",
     "check_head",
-    "metadata",
+    "idempotency_key",
     "read_body",
     "signature",
     "timeout",
@@ -39,7 +38,6 @@ Send = Callable[[Message], Awaitable[None]]
 Headers = dict[bytes, bytes]
 
 _DISCARD_BODIES = 8
-_TRACEPARENT = re.compile(rb"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 
 
@@ -217,31 +215,24 @@ def timeout(headers: Headers, method: MethodSpec, config: GatewayConfig) -> floa
     return float(text)
 
 
-def metadata(headers: Headers) -> Metadata | None:
-    """Return the idempotency key and the trace context of a request, or None if it has neither.
+def idempotency_key(headers: Headers) -> str | None:
+    """Return the idempotency key of a request, if it has one.
 
-    A malformed trace context is ignored, as W3C Trace Context demands. A malformed key is a 400: the client
-    relies on the key, so the call must not run without it.
+    A malformed key is a 400: the client relies on the key, so the call must not run without it.
     """
-    key = headers.get(b"idempotency-key")
-    trace = headers.get(b"traceparent")
-    if key is None and trace is None:
+    if (key := headers.get(b"idempotency-key")) is None:
         return None
-    text = None
-    if key is not None:
-        text = key.decode("latin-1").strip()
-        # By the draft of the header the key is in quotes. Most clients leave them out.
-        if len(text) > 1 and text[0] == text[-1] == '"':
-            text = text[1:-1]
-        if not text or len(text) > MAX_KEY or not (text.isascii() and text.isprintable()):
-            raise HttpError(
-                400,
-                f"Idempotency-Key must have 1 to {MAX_KEY} printable ASCII characters",
-                hint="a UUID does well",
-            )
-    valid = trace is not None and _TRACEPARENT.fullmatch(trace) is not None
-    parent = trace.decode() if trace is not None and valid else None
-    return Metadata(traceparent=parent, idempotency_key=text) if parent or text else None
+    text = key.decode("latin-1").strip()
+    # By the draft of the header the key is in quotes. Most clients leave them out.
+    if len(text) > 1 and text[0] == text[-1] == '"':
+        text = text[1:-1]
+    if not text or len(text) > MAX_KEY or not (text.isascii() and text.isprintable()):
+        raise HttpError(
+            400,
+            f"Idempotency-Key must have 1 to {MAX_KEY} printable ASCII characters",
+            hint="a UUID does well",
+        )
+    return text
 
 
 _ONCE = (

@@ -56,7 +56,9 @@ async def connect(
     ) as runtime:
         call = runtime.call
         if timeout_s is not None:
-            call = Call(call.node, call.bindings, asyncio.get_running_loop().time() + timeout_s)
+            call = Call(
+                call.node, call.bindings, asyncio.get_running_loop().time() + timeout_s, span=call.span
+            )
         token = CURRENT.set(call)
         try:
             yield Connection(runtime)

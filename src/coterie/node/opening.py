@@ -9,6 +9,7 @@ import msgspec
 
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from .engines import check_guarantees, open_credentials, open_databases, open_ports, open_topics, open_wire
+from .tracing import TracingBlock
 
 __all__ = ["open_runtime"]
 
@@ -42,6 +43,8 @@ async def open_runtime(
             stack.push_async_callback(wire.close)
             ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
             ports = msgspec.structs.replace(ports, credentials=credentials)
+        if config.tracing == "on":
+            blocks = (TracingBlock, *blocks)
         blocks = (*_tls_blocks(ports), *blocks)
         if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
             from ..security.permission_block import PermissionBlock

@@ -80,6 +80,14 @@ class NodeConfig:
     """Where the node is, for callers that prefer what is near: a rack, a data centre, a region."""
     weight: float = 1.0
     """The node's share of the calls, relative to the weights of the other nodes."""
+    tracing: str = "on"
+    """`off` records no spans. The node still passes on the trace context of calls."""
+    trace_sample: float | None = None
+    """The share of new traces to record, 0 to 1; by default one a second for each operation."""
+    trace_slow_s: float = 1.0
+    """A call that takes this many seconds leaves a span even if it is not sampled."""
+    trace_incoming_per_s: float = 100.0
+    """How many traces a second a node records because HTTP clients, events or other apps ask for it."""
     policy: Mapping[str, Any] = field(default_factory=dict)
     """The table `[policy]` of the file: what replaces values of the policies that the program declares."""
     admission: Mapping[str, Any] = field(default_factory=dict)
@@ -94,6 +102,7 @@ class NodeConfig:
             _check_address(name, getattr(self, name), off=name == "http")
         self._check_urls()
         self._check_tls()
+        self._check_tracing()
         self._check_deployment()
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:
             raise InvalidConfiguration(
@@ -131,6 +140,13 @@ class NodeConfig:
                 "certificates, ca and tls=always have no effect together with wire or tls=mesh",
                 hint="remove one side; calls over NATS are encrypted with a natss:// URL",
             )
+
+    def _check_tracing(self) -> None:
+        if self.tracing not in {"on", "off"}:
+            raise InvalidConfiguration(f"tracing must be on or off, not {self.tracing!r}")
+        for name, most in {"trace_sample": 1, "trace_slow_s": 86400, "trace_incoming_per_s": 10**6}.items():
+            if not 0 <= (getattr(self, name) or 0) <= most:
+                raise InvalidConfiguration(f"{name} must be between 0 and {most}, not {getattr(self, name)}")
 
     def _check_deployment(self) -> None:
         if self.advertise:

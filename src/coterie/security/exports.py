@@ -76,6 +76,7 @@ class _Guard:
         self._exports = runtime.app.declared(Export)
         self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
         self._inner = inner
+        self._tracer = runtime.operations.tracer
 
     def handlers(self) -> Handlers:
         return msgspec.structs.replace(
@@ -134,6 +135,8 @@ class _Guard:
             )
         self._permissions.check(who, "call", method)
         metadata = request.metadata or Metadata()
+        if self._tracer is not None:
+            metadata = self._tracer.admit(metadata, "other apps")
         if metadata.principal is not None:
             who = self._for_tenant(who, metadata.principal.tenant)
         request.target, request.metadata = target, msgspec.structs.replace(metadata, principal=who)

@@ -63,6 +63,11 @@ class ServiceBinding:
         if dispatcher is not None:
             self.host(dispatcher)
 
+    @property
+    def local(self) -> bool:
+        """Whether calls are answered in this process."""
+        return self._dispatcher is not None
+
     def host(self, dispatcher: Dispatcher) -> None:
         """Let `dispatcher` answer the calls from now on, in process."""
         self._dispatcher = dispatcher
@@ -241,7 +246,7 @@ class ServiceBinding:
         metadata = _outgoing(here)
         if method.keeps_replies and (key := _key_for(method, here)) is not None:
             metadata = _keyed(metadata, key)
-        inner = Call(here.node, here.bindings, deadline, metadata)
+        inner = _callee(here, deadline, metadata)
         token = CURRENT.set(inner)
         try:
             hosted, arguments = dispatcher.accept(*sent)
@@ -261,7 +266,7 @@ class ServiceBinding:
     ) -> AsyncGenerator[Any, None]:
         dispatcher = self._dispatcher
         assert dispatcher is not None  # noqa: S101 - the callers have looked
-        inner = Call(here.node, here.bindings, here.deadline, _outgoing(here))
+        inner = _callee(here, here.deadline, _outgoing(here))
         try:
             hosted, arguments = dispatcher.accept(*sent, streaming=True)
             items = dispatcher.iterate(hosted, arguments, inner, hosted.encode, until=here.deadline)
@@ -273,6 +278,14 @@ class ServiceBinding:
             if received is error:
                 raise
             raise received from error
+
+
+def _callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
+    """Return the call that a method in this process serves. If it is not sampled, it starts no traces."""
+    inner = Call(here.node, here.bindings, deadline, metadata)
+    if here.span is not None and here.span.trace_id:
+        inner.span = here.span
+    return inner
 
 
 def _outgoing(here: Call) -> Metadata | None:

@@ -18,6 +18,7 @@ from .contracts import Provider
 from .methods import method_of
 from .quorums import Quorum
 from .spec import MethodSpec, ServiceSpec
+from .tracing import calling, span_name, traced_call, traced_items
 
 __all__ = ["ClientSpec", "make_client", "quorum"]
 
@@ -98,13 +99,16 @@ def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         wanted.check(method)
         binding, here = _binding(spec, bound)
-        return binding.quorum(method, args, kwargs, here, wanted)
+        ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
+        return traced_call(ask, method, here, local=False) if _is_traced(method, here) else ask(here)
 
     return _with_signature(call, spec, method)
 
 
 def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
-    # Every call runs this. So it is not `async def`, and does what `_binding` does itself.
+    name = span_name(method)
+
+    # Every call runs this. So it is not `async def`, and does the work of `_binding` and `_is_traced` itself.
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         try:
             here = _get_current()
@@ -113,6 +117,10 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
             current()  # Raises an error outside of a node.
             raise _undeclared(spec) from None
         here.acted = True
+        if (span := here.span) is not None and (span.trace_id or span.tracer.samples(name)):
+            return traced_call(
+                functools.partial(binding.call, method, args, kwargs), method, here, local=binding.local
+            )
         return binding.call(method, args, kwargs, here)
 
     return _with_signature(call, spec, method)
@@ -121,11 +129,21 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
 def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         binding, here = _binding(spec, bound)
-        async with aclosing(binding.stream(method, args, kwargs, here)) as items:
+        if _is_traced(method, here):
+            inner = calling(method, here, local=binding.local)
+            items = traced_items(binding.stream(method, args, kwargs, inner), lambda: inner.span)
+        else:
+            items = binding.stream(method, args, kwargs, here)
+        async with aclosing(items):
             async for item in items:
                 yield item
 
     return _with_signature(stream, spec, method)
+
+
+def _is_traced(method: MethodSpec, here: Call) -> bool:
+    """Return whether a call is part of a trace that is recorded, or starts one."""
+    return here.span is not None and bool(here.span.trace_id or here.span.tracer.samples(span_name(method)))
 
 
 def _binding(spec: ServiceSpec, bound: object) -> tuple[ServiceBinding, Call]:

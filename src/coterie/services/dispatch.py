@@ -36,6 +36,7 @@ from .outcomes import StreamCutoff, correct_outcome, too_late
 from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import MethodStatistics, call_families
+from .tracing import ServerSpans
 
 __all__ = ["Dispatcher", "Hosted"]
 
@@ -110,6 +111,8 @@ class Dispatcher:
         self._errors = errors
         self._ledger = ledger
         self._operations = operations or Operations()
+        self._spans = ServerSpans(self._operations.tracer, errors)
+        self._slow_s, self._traces_all = self._spans.slow_s, self._spans.always
         self._control = control or Control()
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
@@ -169,7 +172,7 @@ class Dispatcher:
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
         statistics, time = hosted.statistics, self._time
-        began = time()
+        began, failure = time(), ""
         statistics.began += 1
         try:
             if hosted.keeps_replies and here.metadata is not None:
@@ -178,17 +181,21 @@ class Dispatcher:
         except Exception as error:
             correct_outcome(error, self._errors, here)
             statistics.failed(self._code(error))
+            failure = self._spans.failure(error)
             raise
         except asyncio.CancelledError as error:
             if _is_stray():
                 raise _cancelled(hosted) from error
             if self._is_late(here):
                 statistics.failed(DeadlineExceeded.code)
+                failure = DeadlineExceeded.__name__
             raise
         finally:  # As `statistics.ended` does, without a call.
             seconds = time() - began
             statistics.seconds += seconds
             statistics.counts[bisect_left(LATENCY_BUCKETS_S, seconds)] += 1
+            if failure or seconds > self._slow_s:
+                self._spans.notable(hosted.spec, here, seconds, failure)
 
     async def _run_limited(
         self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]
@@ -271,7 +278,8 @@ class Dispatcher:
         """
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata)
-        work = self.run(self._methods[method.target], _astuple(arguments), here, _unchanged)
+        run = partial(self.run, self._methods[method.target], _astuple(arguments), here, _unchanged)
+        work = self._spans.serve(run, method, here, "internal")
         return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
 
     def stream(
@@ -280,7 +288,8 @@ class Dispatcher:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata)
-        return self.iterate(self._methods[method.target], _astuple(arguments), here, _unchanged, until=until)
+        items = self.iterate(self._methods[method.target], _astuple(arguments), here, _unchanged, until=until)
+        return self._spans.stream(items, method, here, "internal")
 
     # The wire calls the two below for every request, each in a context of its own, and enforces the deadline.
 
@@ -294,6 +303,10 @@ class Dispatcher:
         except (*UNREADABLE, NotFound) as error:
             raise self._unreadable(hosted, request.target, error) from error
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
+        if (request.metadata is not None or self._traces_all) and self._spans.wanted(here):
+            return self._spans.serve(
+                partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here
+            )
         return self.run(hosted, arguments, here, hosted.encode)
 
     async def _answer_control(self, target: str, body: bytes) -> bytes:
@@ -305,7 +318,8 @@ class Dispatcher:
     def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
-        return self.iterate(hosted, arguments, here, hosted.encode, until=None)
+        items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
+        return self._spans.stream(items, hosted.spec, here)
 
     def accept(self, target: str, body: bytes, *, streaming: bool = False) -> tuple[Hosted, tuple[Any, ...]]:
         """Return the method and the arguments of a call; raise a refusal if this node does not know them."""

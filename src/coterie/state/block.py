@@ -56,7 +56,7 @@ class StateBlock(Block):
         operations, entropy = runtime.operations, runtime.ports.entropy
         prefix = f"{runtime.app.name}/map/"
         store: Store = runtime.ports.store
-        if operations.observed("read") or operations.observed("commit"):
+        if operations.tracer or operations.observed("read") or operations.observed("commit"):
             store = ObservedStore(store, prefix, operations)
         for name, declared in runtime.app.declared(StrongMap).items():
             runtime.bindings[declared] = MapBinding(

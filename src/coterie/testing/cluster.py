@@ -136,3 +136,4 @@ class Cluster:
             first = self.nodes[0]
             # What the app itself is bound to shows `app.asgi()` that it needs no node of its own.
             self._call.node, self._call.bindings = first.name, {**first.call.bindings, self.app: first}
+            self._call.span = first.call.span

@@ -20,8 +20,10 @@ from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Operation, Runtime
 from ..telemetry import Counter, Meter
+from ..telemetry.tracing import UNTRACED, Span, Tracer
 from .events import OMITTED, RESERVED, encode, event_of
 from .subscription import Subscription
+from .tracing import processing
 
 if TYPE_CHECKING:
     from .checkpoints import EventExecution
@@ -55,6 +57,7 @@ class Handler:
         self.subscription: Subscription[Any] = subscription
         self.observed: bool = runtime.operations.observed("handle")
         self.meter: Meter = runtime.bindings[Meter, subscription]
+        self.tracer: Tracer | None = runtime.operations.tracer
         self._runtime = runtime
         self._counter = counter
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
@@ -69,23 +72,26 @@ class Handler:
 
     def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
         """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
-        if self.observed:
-            return self._call_observed(partition, execution, attempt)
+        span = processing(self.tracer, self.subscription, partition, execution.events, attempt)
+        if self.observed or span:
+            return self._call_observed(partition, execution, attempt, span)
         return self._function(self.enter(partition, execution, attempt))
 
-    async def _call_observed(self, partition: int, execution: EventExecution, attempt: int) -> None:
-        with self.operation(partition, execution.events, attempt):
-            await self._function(self.enter(partition, execution, attempt))
+    async def _call_observed(
+        self, partition: int, execution: EventExecution, attempt: int, span: Span | None
+    ) -> None:
+        with self.operation(partition, execution.events, attempt), span or UNTRACED:
+            await self._function(self.enter(partition, execution, attempt, span))
 
     def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
         """Return the operation that observers see for one call of the handler."""
         delivery = Delivery(self.subscription, partition, events, attempt)
         return self._runtime.operations.begin("handle", self.subscription.name, delivery)
 
-    def enter(self, partition: int, execution: EventExecution, attempt: int) -> Any:
+    def enter(self, partition: int, execution: EventExecution, attempt: int, span: Span | None = None) -> Any:
         """Let the current task run within `execution`, and return the argument for the handler."""
         runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
-        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
+        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution, span=span))
         events = execution.events
         if topic.per_tenant:
             owner = Principal("node", "", topic.tenant_of(events[0].record.key))

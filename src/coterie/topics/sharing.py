@@ -21,6 +21,7 @@ from .checkpoints import Checkpoint, EventExecution, done_step
 from .handling import Handler
 from .outages import OUTAGES, outage_pause_s
 from .progress import Lane, Progress
+from .tracing import processing
 
 __all__ = ["Rerun", "SharedCommits"]
 
@@ -77,7 +78,14 @@ class SharedCommits:
         execution = EventExecution(self._checkpoint.journal, events)
         try:
             try:
-                await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1))
+                if (span := processing(handler.tracer, handler.subscription, partition, events, 1)) is None:
+                    await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1))
+                else:
+                    span.expected = (NeedsOwnCommit,)
+                    with span:
+                        await txn.run(
+                            handler.subscription.handler, handler.enter(partition, execution, 1, span)
+                        )
             except Exception as error:
                 if await self._is_failure(error, txn):
                     raise

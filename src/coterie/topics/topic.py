@@ -27,10 +27,12 @@ from ..ports.log import Record
 from ..ports.store import Put, validate_key
 from ..runtime import checked_name
 from ..runtime.tenancy import tenant_of, tenant_prefix
+from ..telemetry.tracing import UNTRACED
 from .events import Event, escaped
 from .formats import Format, Json, MessagePack, Pending, when_ready
 from .positions import checked_start
 from .subscription import Options, Start, Subscribing, Subscription
+from .tracing import producing, with_context
 
 if TYPE_CHECKING:
     from .publishing import Publisher
@@ -142,7 +144,11 @@ class Topic(Generic[E]):
     ) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
         publisher = self.binding().sender
-        put, partition = publisher.stage(self._authorized(self.outgoing(event, key, headers)), after_s)
+        record = self._authorized(self.outgoing(event, key, headers))
+        if (span := producing("create", self.name)) is not None:
+            record = with_context(span, record)
+            span.end()
+        put, partition = publisher.stage(record, after_s)
         return put, partial(publisher.wake, partition)
 
     async def publish(
@@ -176,7 +182,11 @@ class Topic(Generic[E]):
             self._authorized(outgoing)
         # Even in a shared topic, a tenant must not suppress another's event by using its id first.
         id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
-        await publisher.sender.publish(outgoing, id_, after_s)
+        if (span := producing("send", self.name)) is None:
+            await publisher.sender.publish(outgoing, id_, after_s)
+        else:
+            with span:
+                await publisher.sender.publish(with_context(span, outgoing), id_, after_s)
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
@@ -184,7 +194,10 @@ class Topic(Generic[E]):
         publisher, records = self.binding(), map(self.outgoing, events)
         if publisher.operations.authorizer is not None:
             records = map(self._authorized, records)
-        await publisher.sender.publish_many(records)
+        with producing("send", self.name) or UNTRACED as span:
+            await publisher.sender.publish_many(
+                map(partial(with_context, span), records) if span else records
+            )
 
     def _authorized(self, record: Record) -> Record:
         key = record.key.partition("/")[2] if self.per_tenant else record.key  # As the program gave it.

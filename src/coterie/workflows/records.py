@@ -136,6 +136,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What it can be found by."""
     principal: Principal | None = None
     """Who started it, unless that was the app itself."""
+    trace: tuple[str, str, str] | None = None
+    """The `traceparent`, `tracestate` and request id of whatever started it."""
     due: float = 0.0
     """When it continues, while it is due."""
     ready: bool = False

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..codec import UNENCODABLE
-from ..context import CURRENT, Call, Metadata
+from ..context import CURRENT, Call
 from ..errors import (
     Cancelled,
     Conflict,
@@ -29,11 +29,13 @@ from ..ports.store import Commit
 from ..resilience import Retry
 from ..resilience.stepping import within
 from ..runtime import GlobalTransactions, Record, SelfRecording, read_all
+from ..telemetry.tracing import UNTRACED, Span
 from .body import PlayedBody, Stuck
 from .ownership import SILENT, OwnedRun, is_cancelled
 from .player import Continued, JournalOver, Left, Lost, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of
 from .steps import Body, ContinueCall, Coro, SleepCall, StepCall, StepExecution, WaitCall, isolated
+from .tracing import playing, starting, stepping
 from .waits import Waits
 from .workflow import Workflow
 
@@ -73,6 +75,7 @@ class Run(OwnedRun, Player):
         self._adopted = adopted
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
         self._waits: Waits | None = None
+        self._span: Span | None = None
 
     @property
     def waits(self) -> Waits:
@@ -91,7 +94,7 @@ class Run(OwnedRun, Player):
             try:
                 if self._adopted:
                     await self._recover()
-                while await self._play():
+                while await self._play_traced():
                     self._adopted = False
             except Left:
                 await self.waits.suspend()
@@ -116,6 +119,19 @@ class Run(OwnedRun, Player):
         for _, record in records:
             await self._concluded(record)
         self.load(records)
+
+    async def _play_traced(self) -> bool:
+        span = self._span = playing(self.node.operations.tracer, self.head)
+        with span or UNTRACED:
+            try:
+                continued = await self._play()
+            except Stuck as stuck:
+                if span is not None:
+                    span.fail(f"Parked: {stuck}")
+                raise
+            if span is not None and self.head.cause is not None:
+                span.fail(f"{self.head.cause.code}: {self.head.cause.message}")
+            return continued
 
     async def _play(self) -> bool:
         """Run the body, and act on how it ends. Return whether it has called `continue_as_new`."""
@@ -172,6 +188,9 @@ class Run(OwnedRun, Player):
         await self.next_turn(
             workflow=workflow.name,
             patches=workflow.patches,
+            trace=starting(
+                self.node.operations.tracer, None, workflow.name, self.head.id
+            ),  # Or it never ends.
             arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
         )
         self.done.clear()
@@ -286,16 +305,17 @@ class Run(OwnedRun, Player):
             own = Record(name, b"", self._detail(call, number, began))
         until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         execution = StepExecution(self, key, key.removesuffix(UNDO), own)
-        metadata = None if self.head.principal is None else Metadata(principal=self.head.principal)
-        CURRENT.set(Call(node.name, node.bindings, until, metadata, execution=execution))
-        working: Any = function(*isolated(call.arguments))
-        if not asyncio.iscoroutine(working):
-            raise Stuck(f"the step {call.name!r} is not an `async def` function")
-        if until is not None:
-            working = within(working, until, partial(_late, call))
-        elif isinstance(function, Workflow):
-            working = self.waits.child(call, working)
-        result, encoded = await working, b""
+        span, metadata = stepping(self._span, self.head, name, number)
+        CURRENT.set(Call(node.name, node.bindings, until, metadata, execution=execution, span=span))
+        with span or UNTRACED:
+            working: Any = function(*isolated(call.arguments))
+            if not asyncio.iscoroutine(working):
+                raise Stuck(f"the step {call.name!r} is not an `async def` function")
+            if until is not None:
+                working = within(working, until, partial(_late, call))
+            elif isinstance(function, Workflow):
+                working = self.waits.child(call, working)
+            result, encoded = await working, b""
         if not undoes:
             try:
                 encoded = call.result.encode(result)

@@ -47,6 +47,7 @@ from .records import (
 )
 from .signals import Signal
 from .steps import StepExecution
+from .tracing import starting
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
@@ -145,6 +146,7 @@ class Runs:
             queued=queue is not None and due <= now,
             attributes=options.attributes,
             principal=_caller(),
+            trace=starting(self.operations.tracer, CURRENT.get(None), workflow.name, id_),
         )
 
     async def _start_last(

@@ -96,7 +96,12 @@ async def run_node(
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     name = socket.gethostname()
     config = NodeConfig(
-        name=name, listen=f"{name}:{WIRE_PORT}", http=http, lease_s=lease_s, cluster_key=_CLUSTER_KEY
+        name=name,
+        listen=f"{name}:{WIRE_PORT}",
+        http=http,
+        lease_s=lease_s,
+        cluster_key=_CLUSTER_KEY,
+        tracing="off",
     )
     while not stopping.is_set():
         async with open_ports(engine) as ports:
@@ -122,7 +127,7 @@ async def connected(
     """Let the app's handles work in this block. The caller does not join the cluster."""
     loaded, watch = load_app(engine, app), watch or Watch()
     async with open_ports(engine) as ports:
-        config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY)
+        config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY, tracing="off")
         while True:
             caller = connect(
                 loaded,

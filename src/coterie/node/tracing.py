@@ -1,0 +1,82 @@
+"""`TracingBlock`: gives a node its tracer, exports its spans, and answers `coterie trace`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, ClassVar
+
+from ..runtime import Block, Runtime
+from ..telemetry import Family, Sample, gauge, otlp
+from ..telemetry.spans import Search, SpanBuffer
+from ..telemetry.tracing import Tracer
+
+__all__ = ["TracingBlock"]
+
+_FLUSH_S = 3.0
+"""How long a node that stops waits for the collector."""
+
+
+class TracingBlock(Block):
+    """Opens before the blocks that start spans, and closes after them."""
+
+    name: ClassVar[str] = "tracing"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        config, engine = runtime.config, runtime.ports.store.guarantees.engine
+        self.tracer: Tracer = _tracer_class()(
+            runtime.name,
+            runtime.ports.clock,
+            runtime.id,
+            ratio=otlp.sampling_ratio() if config.trace_sample is None else config.trace_sample,
+            slow_s=config.trace_slow_s,
+            incoming_per_s=config.trace_incoming_per_s,
+        )
+        self.tracer.database = {"db.system.name": "postgresql" if engine == "postgres" else engine}
+        self.export: otlp.SpanExport | None = None
+        runtime.operations.tracer, runtime.call.span = self.tracer, self.tracer.root
+
+    async def open(self) -> None:
+        runtime, tracer = self.runtime, self.tracer
+        if not tracer.delegates and otlp.wanted("TRACES"):
+            self.export = otlp.SpanExport(runtime.app.name, runtime.name, tracer.dropped)
+            tracer.export = self.export.add
+        runtime.control.serve("traces.search", Search, partial(self._read, SpanBuffer.search))
+        runtime.control.serve("traces.summaries", list[str], partial(self._read, SpanBuffer.summaries))
+        runtime.control.serve("traces.spans", list[str], partial(self._read, SpanBuffer.spans))
+
+    async def _read(self, read: Callable[[SpanBuffer, Any], list[Any]], question: object) -> list[Any]:
+        return read(self.tracer.buffer, question) + read(self.tracer.in_progress(), question)
+
+    async def close(self) -> None:
+        self.tracer.close()
+        if self.export is not None and self.tracer.export is not None:
+            self.tracer.export = None
+            await asyncio.to_thread(self.export.close, _FLUSH_S)
+
+    def collect(self) -> Iterable[Family]:
+        tracer = self.tracer
+        yield _total("coterie_spans_recorded_total", "Spans of sampled traces.", tracer.recorded)
+        yield tracer.dropped.family()
+        yield tracer.refused.family()
+        yield gauge("coterie_span_buffer_bytes", "Memory that the kept spans take.", tracer.buffer.size_bytes)
+        if self.export is not None:
+            yield _total(
+                "coterie_spans_exported_total", "Spans that the collector took.", self.export.exported
+            )
+
+
+def _total(name: str, text: str, value: int) -> Family:
+    return Family(name=name, kind="counter", help=text, samples=(Sample((), value),))
+
+
+def _tracer_class() -> type[Tracer]:
+    if "opentelemetry.sdk.trace" in sys.modules:
+        from ..telemetry.otel import ProviderTracer, has_provider
+
+        if has_provider():
+            return ProviderTracer
+    return Tracer

@@ -1,0 +1,106 @@
+"""The real instrumentation of FastAPI, httpx and asyncpg, around Coterie's spans and within them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from traced_shop import SAMPLED, SPAN, TRACE, TREE, finished, outline, shop
+
+from coterie import App
+
+
+@pytest.fixture
+def exported(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Set a global provider that starts no trace by itself. The public setter works only once a process."""
+    from opentelemetry.sdk.trace import TracerProvider, export, sampling
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    from coterie.telemetry.otel import LinkBased
+
+    provider, exporter = (
+        TracerProvider(sampling.ParentBased(LinkBased(sampling.ALWAYS_OFF))),
+        InMemorySpanExporter(),
+    )
+    provider.add_span_processor(export.SimpleSpanProcessor(exporter))
+    monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", provider)
+    yield exporter.get_finished_spans
+    provider.shutdown()
+
+
+def ancestry(spans: Any, last: str) -> list[str]:
+    by_id = {each.context.span_id: each for each in spans}
+    (found,) = [each for each in spans if each.name == last]
+    names = [last]
+    while found.parent.span_id != int(SPAN, 16):
+        found = by_id[found.parent.span_id]
+        names.insert(0, found.name)
+    return names
+
+
+async def test_the_provider_of_the_app_samples_and_exports_the_same_tree(
+    tmp_path: Path, exported: Any
+) -> None:
+    async with shop(tmp_path) as (client, nodes):
+        assert (await client.post("/Shop/audit", json={})).json() == 0
+        assert not exported()
+        await client.post("/Shop/buy", json={"sku": "tea"}, headers={"traceparent": SAMPLED})
+        found = await finished(nodes[0], TRACE, "commit shipped")
+    assert outline(found) == TREE
+    theirs = {(each.context.span_id, each.parent.span_id if each.parent else 0) for each in exported()}
+    assert theirs == {(int(row.span.span_id, 16), int(row.span.parent_id or "0", 16)) for row in found.rows}
+
+
+@pytest.mark.slow("src/coterie/telemetry", "src/coterie/services", "src/coterie/gateway")
+async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asyncpg(
+    tmp_path: Path, exported: Any, postgres: str
+) -> None:
+    import asyncpg
+    import httpx
+    from fastapi import FastAPI
+    from opentelemetry.instrumentation.fastapi import FastAPIInstrumentor
+    from opentelemetry.instrumentation.httpx import HTTPXClientInstrumentor
+
+    app = App("portal")
+
+    @app.service
+    class Portal:
+        async def tip(self) -> int:
+            return (await client.post("/Shop/tip", json={"sku": "tea"})).status_code
+
+    portal, mounted = app.client(Portal), app.asgi(engine="memory://")
+    api = FastAPI()
+    api.add_middleware(mounted.middleware)
+    api.mount("/services", mounted)
+
+    @api.post("/tip")
+    async def tip() -> int:
+        return await portal.tip()
+
+    FastAPIInstrumentor.instrument_app(api, exclude_spans=["send", "receive"])
+    database = await asyncpg.connect(postgres)
+    async with (
+        mounted.lifespan(),
+        httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://localhost") as browser,
+        shop(tmp_path, lambda: database.fetchval("SELECT 1")) as (client, nodes),
+    ):
+        HTTPXClientInstrumentor.instrument_client(client)
+        for path in ("/tip", "/services/Portal/tip"):
+            before = len(exported())
+            assert (await browser.post(path, json={})).json() == 200
+            assert len(exported()) == before  # All of them follow the decision not to sample.
+            await browser.post(path, json={}, headers={"traceparent": SAMPLED})
+            assert outline(await finished(nodes[0], TRACE))[-1] == "    SELECT @bank"
+            first, *rest = ancestry(exported()[before:], "SELECT")
+            assert first.startswith(f"POST {path[:4]}")
+            assert rest[-7:] == [
+                "Portal/tip",
+                "POST",
+                "POST /Shop/tip",
+                "Shop/tip",
+                *["Bank/charge"] * 2,
+                "SELECT",
+            ]
+    await database.close()
