@@ -24,8 +24,10 @@ OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 _PREFLIGHT = [
     (
         b"access-control-allow-headers",
-        b"authorization, content-type, coterie-timeout, idempotency-key, "
-        b"traceparent, tracestate, x-request-id",
+        (
+            b"authorization, content-type, coterie-timeout, idempotency-key, "
+            b"traceparent, tracestate, x-request-id"
+        ),
     ),
     (b"access-control-max-age", b"600"),
 ]

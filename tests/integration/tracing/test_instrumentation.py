@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,8 @@ import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, finished, outline, shop
 
 from coterie import App
+from coterie.runtime import NodeConfig
+from coterie.testing import lab
 
 
 @pytest.fixture
@@ -28,6 +30,19 @@ def exported(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", provider)
     yield exporter.get_finished_spans
     provider.shutdown()
+
+
+@pytest.fixture
+async def database(exported: Any) -> AsyncIterator[Any]:
+    import asyncpg
+    from opentelemetry.instrumentation.asyncpg import AsyncPGInstrumentor
+
+    async with lab.start("postgres", settings={"fsync": "off"}) as cluster:
+        connection = await asyncpg.connect(cluster.url)
+        AsyncPGInstrumentor().instrument()
+        yield connection
+        AsyncPGInstrumentor().uninstrument()
+        await connection.close()
 
 
 def ancestry(spans: Any, last: str) -> list[str]:
@@ -55,9 +70,8 @@ async def test_the_provider_of_the_app_samples_and_exports_the_same_tree(
 
 @pytest.mark.slow("src/coterie/telemetry", "src/coterie/services", "src/coterie/gateway")
 async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asyncpg(
-    tmp_path: Path, exported: Any, postgres: str
+    tmp_path: Path, exported: Any, database: Any
 ) -> None:
-    import asyncpg
     import httpx
     from fastapi import FastAPI
     from opentelemetry.instrumentation.fastapi import FastAPIInstrumentor
@@ -70,7 +84,7 @@ async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asy
         async def tip(self) -> int:
             return (await client.post("/Shop/tip", json={"sku": "tea"})).status_code
 
-    portal, mounted = app.client(Portal), app.asgi(engine="memory://")
+    portal, mounted = app.client(Portal), app.asgi(config=NodeConfig(data=str(tmp_path)))
     api = FastAPI()
     api.add_middleware(mounted.middleware)
     api.mount("/services", mounted)
@@ -80,7 +94,6 @@ async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asy
         return await portal.tip()
 
     FastAPIInstrumentor.instrument_app(api, exclude_spans=["send", "receive"])
-    database = await asyncpg.connect(postgres)
     async with (
         mounted.lifespan(),
         httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://localhost") as browser,
@@ -103,4 +116,3 @@ async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asy
                 *["Bank/charge"] * 2,
                 "SELECT",
             ]
-    await database.close()

@@ -43,7 +43,7 @@ POST /Shop/buy @front
 """One purchase. `~` marks a span that is reached by a link."""
 
 
-def program(role: str, charging: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> App:
+def program(role: str, charging: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> App:  # noqa: C901
     app = App("shop")
     sold, shipped, sales = (
         app.map("sold", int),
@@ -108,7 +108,7 @@ def program(role: str, charging: Callable[[], Awaitable[object]] = lambda: async
 async def shop(
     data: Path, *hooks: Any, **settings: Any
 ) -> AsyncIterator[tuple[httpx.AsyncClient, list[Node]]]:
-    """Run the three nodes on TCP and SQLite. Yield a client of the gateway, and the nodes from front to bank."""
+    """Run the three nodes on TCP and SQLite. Yield an HTTP client, and the nodes from front to bank."""
     async with AsyncExitStack() as stack:
         nodes = []
         for role in ("front", "orders", "bank"):
