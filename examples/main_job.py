@@ -173,10 +173,10 @@ class Ledger:
 
 
 async def buy(http: httpx.AsyncClient, nodes: list[ShopNode], order: dict[str, Any], ledger: Ledger) -> None:
-    """Place one order: repeat it, at the next node, until there is an answer; give up after 30 s."""
+    """Place one order: repeat it, at the next node, until there is an answer; give up after 120 s."""
     began = time.monotonic()
     choice = random.randrange(len(nodes))
-    while time.monotonic() - began < 30:
+    while time.monotonic() - began < 120:
         ledger.attempts += 1
         try:
             reply = await http.post(f"{nodes[choice % len(nodes)].url}/Shop/buy", json={"order": order})
