@@ -138,6 +138,9 @@ def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | Non
         yield Change(Verdict.TWO_STEPS, what, f"old nodes cannot read what is encrypted: {first}")
     elif new is None and old is not None and not old.decrypt_only:
         yield Change(Verdict.TWO_STEPS, what, f"its values are encrypted: {first}, and run `coterie rekey`")
+    elif old and new and any(a.decrypt_only and not b.accept_plaintext for a, b in ((old, new), (new, old))):
+        between = "first release a version with EncryptionKeys(..., accept_plaintext=True)"
+        yield Change(Verdict.TWO_STEPS, what, f"one version refuses the other's plaintext: {between}")
 
 
 def _protection(what: str, old: Any, new: Any) -> Iterator[Change]:
@@ -196,6 +199,10 @@ def _workflows(old: App, new: App) -> Iterator[Change]:
         yield Change(Verdict.TWO_STEPS, f"the workflow {name!r}", reason)
     for name in new.workflows.keys() - old.workflows.keys():
         yield Change(Verdict.COMPATIBLE, f"the workflow {name!r}", "it is new: only new nodes run it")
+        added = new.workflows[name]
+        earlier = [each for each in old.workflows.values() if each.base == added.base]
+        if earlier:  # All versions share their ids and their keys.
+            yield from _protection(f"the workflow {name!r}", earlier[-1], added)
     for name in old.workflows.keys() & new.workflows.keys():
         yield from _workflow(f"the workflow {name!r}", old.workflows[name], new.workflows[name])
 

@@ -60,6 +60,6 @@ def command(target: str, dry_run: bool, json_: bool, **options: Any) -> None:
     if left:
         raise Conflict(
             f"values that are not under their current key: {left}",
-            hint="keep the old keys; events, runs and replies need them until their retention ends",
+            hint="keep the old keys, or accept_plaintext for `none`, until retention has deleted them",
         )
     echo("No stored value needs an old key. Older backups still do.")

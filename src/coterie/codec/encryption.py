@@ -67,12 +67,21 @@ class EncryptionKeys:
         keys = EncryptionKeys(app.secret("keys"))
 
     A key is text of at least 32 random characters, the same on each node. A secret holds one key per line,
-    and can be rotated while the nodes run. With `decrypt_only`, new values are stored unencrypted: that is
-    the step between off and on in a rolling upgrade. Needs `pip install 'coterie[security]'`.
+    and can be rotated while the nodes run. Needs `pip install 'coterie[security]'`.
+
+    An unencrypted value is refused, since anybody who can write to the engine could have made it. Two options
+    lift that while you migrate: `accept_plaintext` reads such values, and `decrypt_only` also writes them.
     """
 
-    def __init__(self, newest: str | _Rotating, *older: str | _Rotating, decrypt_only: bool = False) -> None:
+    def __init__(
+        self,
+        newest: str | _Rotating,
+        *older: str | _Rotating,
+        accept_plaintext: bool = False,
+        decrypt_only: bool = False,
+    ) -> None:
         self.decrypt_only: bool = decrypt_only
+        self.accept_plaintext: bool = accept_plaintext or decrypt_only
         self._sources = (newest, *older)
         for source in self._sources:
             if hasattr(source, "require"):
@@ -118,12 +127,17 @@ class EncryptionKeys:
         return ENCRYPTED + id_ + nonce + sealed
 
     def decrypt(self, value: bytes, scope: str, place: str) -> bytes:
-        """Return what `encrypt` was given. A value that was stored before encryption began is returned as is.
+        """Return what `encrypt` was given.
 
-        Raises `CorruptData` if the key is missing, or if the value was changed or moved.
+        Raises `CorruptData` if the key is missing, or if the value was changed, moved or never encrypted.
         """
         if not (id_ := key_id(value)):
-            return value
+            if self.accept_plaintext:
+                return value
+            raise CorruptData(
+                f"a value of {scope} is not encrypted",
+                hint="it may be forged; to read older data, use EncryptionKeys(..., accept_plaintext=True)",
+            )
         ring = self._ring()
         if id_ not in ring.keys:
             raise MissingKey(
@@ -143,8 +157,10 @@ class EncryptionKeys:
         return digest if self.decrypt_only else _mark(ring.keys[_first(ring, "")], digest)
 
     def is_mark(self, stored: bytes, digest: bytes) -> bool:
-        """Return whether `stored` stands for `digest`, under any key or none."""
-        return stored == digest or any(stored == _mark(key, digest) for key in self._ring().keys.values())
+        """Return whether `stored` stands for `digest`, under any of the keys."""
+        if stored == digest:
+            return self.accept_plaintext or not digest
+        return any(stored == _mark(key, digest) for key in self._ring().keys.values())
 
     def _ring(self) -> _Ring:
         lines = [(each,) if isinstance(each, str) else each.versions() for each in self._sources]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
-from ..errors import Unavailable
+from ..codec.encryption import ENCRYPTED, EncryptionKeys
+from ..errors import CorruptData, Unavailable
 from ..ports import Entropy
 
 __all__ = ["EncryptedResults"]
@@ -27,9 +27,9 @@ class EncryptedResults:
 
     async def read(self, kept: bytes) -> bytes:
         """Return the value that `keep` was given."""
-        if not kept.startswith(_MARK):
+        if not kept or kept.startswith(ENCRYPTED):
             return kept
         try:
-            return self._keys.decrypt(kept[len(_MARK) :], _SCOPE, "")
-        except MissingKey as error:  # The work was done, so the outcome must not be `not_applied`.
+            return self._keys.decrypt(kept.removeprefix(_MARK), _SCOPE, "")
+        except CorruptData as error:  # The work was done, so the outcome must not be `not_applied`.
             raise Unavailable(error.message, hint=error.hint) from None

@@ -99,7 +99,8 @@ class Secret:
         if len(data) > MAX_BYTES or "\ufffd" in text:
             raise self._error("is not UTF-8 text of at most 1 MiB")
         versions = tuple(filter(None, map(str.strip, text.splitlines())))
-        if len(versions) > 1:  # A comment, or a key that is commented out, must not become a valid key.
+        # A comment, or a key that is commented out, must not become a valid key.
+        if len(versions) > 1 or text.lstrip().startswith("# "):
             versions = tuple(line for line in versions if not line.startswith("#"))
         if not versions:
             raise self._error("is empty")

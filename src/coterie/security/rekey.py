@@ -17,6 +17,9 @@ from ..state import StrongMap
 from ..topics import Topic
 from ..topics.dead_letters import records_within
 from ..workflows import Workflow
+from ..workflows.keys import Keys
+from ..workflows.payloads import pieces_of
+from ..workflows.records import read_head
 
 __all__ = ["Finding", "keys_of", "rekey"]
 
@@ -55,6 +58,8 @@ async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
     for topic in topics:
         for each in topic.with_dead_letters:
             await job.count_events(each)
+    for name in {w.base for w in app.declared(Workflow).values() if w.encrypt and not w.encrypt.decrypt_only}:
+        await job.count_unencrypted_runs(name)
     found = job.found + (before | await job.count_records(retired))
     return sorted(Finding(place, id_.hex() or "none", state, n) for (place, id_, state), n in found.items())
 
@@ -108,6 +113,13 @@ class _Rekeying:
                 id_ = key_id(stored.record.value)
                 if id_ != topic.encrypt.current(topic.tenant_of(stored.record.key)):
                     self.found[f"topic {topic.name}", id_, "remaining"] += 1
+
+    async def count_unencrypted_runs(self, workflow: str) -> None:
+        async for page in pages(self._store, f"{Keys(self._runtime.app.name).runs}{workflow}/"):
+            for kept in (read_head(entry.value).arguments for entry in page if entry.key.endswith("/")):
+                first = (await self._store.scan(at, limit=1)).entries if (at := pieces_of(kept)) else ()
+                if not key_id(first[0].value if first else kept):
+                    self.found[f"workflow {workflow}", b"", "remaining"] += 1
 
     async def count_records(self, retired: set[bytes]) -> Counter[tuple[str, bytes, str]]:
         """Count the values within the blocks' own records: runs, journals and the outbox.

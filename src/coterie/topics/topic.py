@@ -254,7 +254,7 @@ class Topic(Generic[E]):
         except MissingKey as error:  # The event is fine, so it waits for the key.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
         except CorruptData as error:
-            raise InvalidArgument(error.message) from None
+            raise InvalidArgument(error.message, hint=error.hint) from None
         return Record(value, record.key, record.headers)
 
     def decode(self, record: Record) -> E:

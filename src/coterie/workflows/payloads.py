@@ -56,14 +56,14 @@ class Seals:
 
     def open(self, kept: bytes) -> bytes:
         """Return the value that was sealed."""
-        if not kept.startswith(ENCRYPTED):
-            return kept
-        if self._encryption is None:
+        if self._encryption is not None and kept:
+            return self._encryption.decrypt(kept, self._scope, self._path)
+        if kept.startswith(ENCRYPTED):
             raise CorruptData(
                 f"the values of the run {self._path} are encrypted",
                 hint="declare the workflow with its keys: @app.workflow(encrypt=...)",
             )
-        return self._encryption.decrypt(kept, self._scope, self._path)
+        return kept
 
     def is_mark(self, kept: bytes, digest: bytes) -> bool:
         """Return whether `kept` is what is kept of `digest`."""
@@ -110,7 +110,7 @@ class Payloads(Seals):
 
     async def read(self, kept: bytes) -> bytes:
         """Return the value that `keep` or `seal` was given."""
-        if not kept.startswith(b"\xc1"):
+        if self._encryption is None and not kept.startswith(b"\xc1"):
             return kept
         if kept.startswith(_PIECES):
             self.has_pieces = True

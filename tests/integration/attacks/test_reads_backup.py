@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from coterie.ports.store import Commit, Put
 from coterie.runtime.results import EncryptedResults
 from coterie.security.rekey import _Rekeying, rekey
 from coterie.testing import Cluster
+from coterie.workflows.payloads import Payloads
 
 OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
 
@@ -63,6 +65,7 @@ def clinic(tmp_path: Path) -> Clinic:
 
 async def test_the_files_show_keys_but_no_values(clinic: Clinic) -> None:
     app, notes, visits = clinic.app, clinic.notes, clinic.visits
+    clinic.keys.accept_plaintext = True  # So that a mutant is caught by the files, and not by a read.
 
     @app.transactional
     async def admit(txn: Transaction, illness: str) -> None:
@@ -139,6 +142,49 @@ async def test_a_value_cannot_be_moved_or_changed(clinic: Clinic) -> None:
             clinic.visits.decode(Record(clinic.visits.outgoing("measles", "ada").value, "eve"))
 
 
+async def test_plaintext_in_the_engine_is_refused(clinic: Clinic) -> None:
+    async def treat(illness: str) -> str:
+        return illness
+
+    forger = App("clinic")  # It has the engine's password, but no key.
+    notes, visits = forger.map("notes", str), forger.topic("visits", str, partitions=1)
+    forged, real = forger.workflow(treat), clinic.app.workflow(encrypt=clinic.keys)(treat)
+    handled: asyncio.Queue[str] = asyncio.Queue()
+
+    @clinic.visits.subscribe(group="filing", start="earliest")
+    async def file(illness: str) -> None:
+        handled.put_nowait(illness)
+
+    async with Cluster(forger, nodes=1, engine=clinic.url, lease_s=60):
+        await notes.put("ada", "forged")
+        await visits.publish("forged")
+        await forged.run("forged" * 10_000, id="large")
+        await forged.run("forged", id="small")
+    async with forger.connect(clinic.url):
+        await forged.start("forged", id="due")
+    async with clinic.app.connect(clinic.url) as connection:
+        await real.start("real" * 10_000, id="real")
+        await clinic.visits.publish("real")
+        assert [(each.place, each.state, each.values) for each in await rekey(connection.runtime)] == [
+            ("map notes", "unreadable", 1),  # Encrypting it would make it look genuine.
+            ("topic visits", "remaining", 1),
+            ("workflow treat", "remaining", 3),
+        ]
+        with pytest.raises(Unavailable, match="not encrypted"):
+            await EncryptedResults(clinic.keys, connection.runtime.ports.entropy).read(b"\xa6forged")
+    async with Cluster(clinic.app, nodes=1, engine=clinic.url, lease_s=60):
+        for read in (
+            lambda: clinic.notes.get("ada"),
+            real.handle("small").result,
+            real.handle("large").result,
+        ):
+            with pytest.raises(CorruptData, match="not encrypted"):
+                await read()
+        assert await handled.get() == "real"
+        await real.handle("real").result()  # The forged run before it holds nobody up.
+        assert not (await real.runs().read("treat/due")).began
+
+
 async def test_rekey_loses_no_write(clinic: Clinic) -> None:
     notes = clinic.notes
     async with clinic.app.connect("memory:") as connection:
@@ -204,12 +250,14 @@ async def test_a_tenant_s_data_goes_with_its_key(clinic: Clinic) -> None:
             await files.get("a")
 
 
-async def test_encryption_is_turned_on_and_off_in_two_steps(clinic: Clinic) -> None:
-    apps = off, between, on = [App("clinic") for _ in range(3)]
-    for app, keys in zip(apps, (None, EncryptionKeys(OLD, decrypt_only=True), clinic.keys), strict=True):
+async def test_encryption_is_turned_on_and_off_in_steps(clinic: Clinic) -> None:
+    apps = [App("clinic") for _ in range(4)]
+    between = EncryptionKeys(OLD, decrypt_only=True), EncryptionKeys(OLD, accept_plaintext=True)
+    for app, keys in zip(apps, (None, *between, clinic.keys), strict=True):
         app.map("notes", str, encrypt=keys)
-    assert [str(each.verdict) for each in (*compare(off, on), *compare(on, off))] == ["two steps"] * 2
-    for writer, reader in ((off, between), (between, on), (on, between), (between, off)):
+    for old, new in ((0, 2), (0, 3), (1, 3), (2, 0), (3, 0), (3, 1)):
+        assert [str(each.verdict) for each in compare(apps[old], apps[new])] == ["two steps"]
+    for writer, reader in pairwise(apps + apps[-2::-1]):
         assert not compare(writer, reader)
         async with writer.connect(clinic.url) as connection:
             await writer.maps["notes"].put(str(apps.index(writer)), "measles")
@@ -253,6 +301,8 @@ def test_the_command(
         (test_the_files_show_keys_but_no_values, StrongMap.encode, "if self._guarded", "if False"),
         (test_the_files_show_keys_but_no_values, Topic.outgoing, "self.encrypt is not None", "False"),
         (test_stored_results_are_encrypted_too, EncryptedResults.keep, "not value", "True"),
+        (test_plaintext_in_the_engine_is_refused, EncryptionKeys.decrypt, "self.accept_plaintext", "True"),
+        (test_plaintext_in_the_engine_is_refused, Payloads.read, "self._encryption is None and ", ""),
         (test_rekey_loses_no_write, _Rekeying._rewrite, "(unchanged,)", "()"),
         (test_a_missing_key_loses_nothing, Topic._decrypted, "raise Unavailable", "raise InvalidArgument"),
     ],

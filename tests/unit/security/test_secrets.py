@@ -130,3 +130,9 @@ def test_a_url_that_needs_a_restart_says_so(tmp_path: Path, urls: tuple[str, str
     with pytest.raises(InvalidConfiguration, match="restart"):
         secret.reload()
     assert secret.reveal() == urls[0]
+
+
+def test_a_file_with_only_a_comment_holds_no_secret(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("# paste the cluster key here\n")
+    with pytest.raises(InvalidConfiguration, match="is empty"):
+        App("shop").secret("key", file=tmp_path / "key").reveal()
