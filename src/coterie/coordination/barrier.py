@@ -22,7 +22,7 @@ from ..ports.store import Batch, Check, Commit, Put, version_of
 from ..resilience.stepping import within
 from ..runtime.names import quoted
 from .coordination import DEFAULT_WAIT_S, Coordination, bound, wait_until
-from .names import checked_name
+from .names import checked_name, scoped
 
 __all__ = ["Barrier"]
 
@@ -43,11 +43,14 @@ class Barrier:
     there: so at that moment all of them were alive and waiting.
     """
 
-    def __init__(self, name: str, parties: int, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+    def __init__(
+        self, name: str, parties: int, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False
+    ) -> None:
         if type(parties) is not int or not 1 <= parties <= _MOST_PARTIES:
             raise InvalidArgument(f"a barrier is for 1 to {_MOST_PARTIES} parties, not {parties!r}")
         self.name: str = checked_name("a barrier", name)
         self.parties: int = parties
+        self.per_tenant: bool = per_tenant
         self._wait_s = wait_s
 
     def __repr__(self) -> str:
@@ -61,8 +64,9 @@ class Barrier:
         `Unavailable` when the time is over and the Store does not say whether this party counted.
         """
         here, until = bound(), wait_until(self._wait_s)
+        kind, name = scoped("barrier", self.name, per_tenant=self.per_tenant)
         session = await here.queues.sessions.current()
-        prefix = f"{here.app}/barrier/{quoted(self.name)}/"
+        prefix = f"{here.app}/{kind}/{quoted(name)}/"
         key = f"{prefix}at/{here.entropy.identifier()}"
         try:
             version = await session.commit(key, Commit((Put(key, _encode(_ARRIVED), session.lease),)))

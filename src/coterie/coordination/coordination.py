@@ -67,7 +67,7 @@ class Coordination:
         self.retention: Retention = Retention(store, JOURNAL_S)
         """Records what scheduled runs have changed, so that other nodes can resume them."""
         self.numbers: dict[tuple[str, int], Any] = {}
-        """The numbers that this node has taken from each sequence, by its name and the size of its blocks."""
+        """The numbers that this node has taken from each sequence, by its key and the size of its blocks."""
         self._id = entropy.identifier()[-6:].lower()
         self._owners = 0
         self._tasks: WeakKeyDictionary[asyncio.Task[object], _Owner] = WeakKeyDictionary()

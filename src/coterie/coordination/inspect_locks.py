@@ -20,7 +20,8 @@ from .lock_machine import Mode, Queued, holders, read_request
 
 __all__ = ["KINDS", "Deadlock", "Queue", "deadlocks", "force_release", "read_queues", "scan_queues"]
 
-KINDS: tuple[str, ...] = ("lock", "election", "rwlock", "semaphore")
+_SHARED = ("lock", "election", "rwlock", "semaphore")
+KINDS: tuple[str, ...] = (*_SHARED, *(f"tenant-{kind}" for kind in _SHARED))
 
 
 class Queue(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from ..ports.store import Check, Commit, Put, version_of
 from ..runtime import Attempts
 from ..runtime.names import quoted
 from .coordination import Coordination, bound
-from .names import checked_name
+from .names import checked_name, scoped
 
 __all__ = ["Sequence"]
 
@@ -43,11 +43,12 @@ class Sequence:
     left when it stopped, and those of a commit without an answer, are never used.
     """
 
-    def __init__(self, name: str, *, block: int = 100) -> None:
+    def __init__(self, name: str, *, block: int = 100, per_tenant: bool = False) -> None:
         if type(block) is not int or not 1 <= block <= _MOST:
             raise InvalidArgument(f"a sequence is taken in blocks of 1 to {_MOST}, not {block!r}")
         self.name: str = checked_name("a sequence", name)
         self.block: int = block
+        self.per_tenant: bool = per_tenant
 
     def __repr__(self) -> str:
         return f"Sequence({self.name!r}, block={self.block})"
@@ -65,20 +66,21 @@ class Sequence:
         if not 1 <= count <= _MOST:
             raise InvalidArgument(f"one can have 1 to {_MOST} numbers at once, not {count}")
         here = bound()
-        with here.operations.begin("reserve", self.name, (self, count)) as operation:
-            block: _Block = here.numbers.setdefault((self.name, self.block), _Block())
+        kind, name = scoped("sequence", self.name, per_tenant=self.per_tenant)
+        key = f"{here.app}/{kind}/{quoted(name)}"
+        with here.operations.begin("reserve", name, (self, count)) as operation:
+            block: _Block = here.numbers.setdefault((key, self.block), _Block())
             if block.end - block.next < count:
                 async with block.lock:
                     if block.end - block.next < count:
-                        await self._take(here, block, max(count, self.block))
+                        await self._take(here, key, block, max(count, self.block))
             first = block.next
             block.next += count
             operation.result = numbers = range(first, first + count)
         return numbers
 
-    async def _take(self, here: Coordination, block: _Block, size: int) -> None:
+    async def _take(self, here: Coordination, key: str, block: _Block, size: int) -> None:
         """Take `size` numbers from the counter."""
-        key = f"{here.app}/sequence/{quoted(self.name)}"
         # A node that was the last one need not read the counter. If it is wrong, the check fails.
         start, version, block.version = block.end, block.version, None
         async for _ in Attempts(here.entropy):

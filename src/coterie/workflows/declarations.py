@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from .. import workflows
+from ..errors import InvalidConfiguration
 from ..runtime.declarations import Declarations
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class WorkflowDeclarations(Declarations):
         version: int = 1,
         patches: tuple[str, ...] = (),
         encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
         queue: Queue | None = None,
         allow: Who | None = None,
         manage: Who | None = None,
@@ -58,6 +60,7 @@ class WorkflowDeclarations(Declarations):
         version: int = 1,
         patches: tuple[str, ...] = (),
         encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
         queue: Queue | None = None,
         allow: Who | None = None,
         manage: Who | None = None,
@@ -71,7 +74,7 @@ class WorkflowDeclarations(Declarations):
         So declare a new version next to the old one. For small changes, use `patches`: see `patched`.
 
         With `encrypt`, arguments, results, signals and answers to queries are stored encrypted. `queue` is
-        the default queue of its runs.
+        the default queue of its runs. With `per_tenant`, each tenant has its own run ids and queue keys.
 
         `allow` says who may start a run. The run belongs to that principal, and its steps act for it.
         `manage` says who else may see, signal or cancel it.
@@ -79,7 +82,11 @@ class WorkflowDeclarations(Declarations):
 
         def declare(function: Any) -> Workflow[..., Any]:
             called = name or getattr(function, "__name__", "")
-            workflow = workflows.Workflow(called, function, version, patches, encrypt=encrypt, queue=queue)
+            workflow = workflows.Workflow(
+                called, function, version, patches, encrypt=encrypt, per_tenant=per_tenant, queue=queue
+            )
+            if any(each.base == called and each.per_tenant != per_tenant for each in self.workflows.values()):
+                raise InvalidConfiguration(f"all versions of the workflow {called} need the same per_tenant")
             self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
             self.restrict("manage", workflow.name, manage)
             return self.declare("workflow", workflow)

@@ -29,6 +29,7 @@ from ..ports.store import Commit
 from ..resilience import Retry
 from ..resilience.stepping import within
 from ..runtime import GlobalTransactions, Record, SelfRecording, read_all
+from ..runtime.tenancy import tenant_prefix
 from ..telemetry.tracing import UNTRACED, Span
 from .body import PlayedBody, Stuck
 from .ownership import SILENT, OwnedRun, is_cancelled
@@ -212,7 +213,10 @@ class Run(OwnedRun, Player):
             return
         node, key = self.node, self.key_of(call)
         CURRENT.set(Call(node.name, node.bindings))
-        child = path_of(call.function.name, call.function.id_here(StepExecution(self, key, key)))
+        id_, who = call.function.id_here(StepExecution(self, key, key)), self.head.principal
+        if call.function.per_tenant and who is not None and who.tenant:
+            id_ = tenant_prefix(call.function, who.tenant) + id_
+        child = path_of(call.function.name, id_)
         with suppress(NotFound):  # It never started.
             with suppress(Conflict):  # It is past its pivot, so it runs to its end.
                 await self.answer(partial(node.cancel, child))

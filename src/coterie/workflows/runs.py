@@ -190,7 +190,8 @@ class Runs:
             head, who = await self.read(path), _caller()
             if who is not None and not _same(head.principal, who):
                 raise KeyReused(
-                    f"the id of the run {path} is taken", hint="put the user or tenant into the id"
+                    f"the id of the run {path} is taken",
+                    hint="put the user into the id, or use per_tenant=True",
                 )
             if self.payloads(path).is_mark(head.digest, digest):
                 return True
@@ -219,7 +220,7 @@ class Runs:
         """The nodes of the cluster, without those that only call."""
         return [each for each in self._membership.members if each.address]
 
-    async def check_access(self, workflow: str, path: str) -> None:
+    async def check_access(self, workflow: str, path: str, id_: str) -> None:
         """Raise `NotFound`, as for a run that does not exist, unless the caller owns it or may manage it."""
         if (who := _caller()) is None:
             return
@@ -231,7 +232,7 @@ class Runs:
             return
         if ("manage", workflow) in self._runtime.app.rules and tenant == who.tenant:
             with suppress(PermissionDenied):
-                self.operations.authorize("manage", workflow, head.id)
+                self.operations.authorize("manage", workflow, id_)
                 return
         raise _no_run(path)
 

@@ -17,6 +17,7 @@ from ..codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_f
 from ..context import current, note_failure
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
 from ..runtime import Execution, checked_function, checked_name, current_step
+from ..runtime.tenancy import tenant_prefix
 from .body import Stuck
 from .history import fork, terminate
 from .options import OPTIONS, Options
@@ -45,15 +46,20 @@ class Handle(Generic[R]):
     def __init__(self, workflow: Workflow[..., R], id_: str) -> None:
         self.id: str = id_
         self.workflow = workflow
-        self.path: str = path_of(workflow.name, id_)
+        self._path = path_of(workflow.name, id_)
+
+    @property
+    def path(self) -> str:
         """The run's name on the command line: `checkout/order-7`."""
+        prefix = self.workflow.id_prefix()
+        return path_of(self.workflow.name, prefix + self.id) if prefix else self._path
 
     def __repr__(self) -> str:
-        return f"<run {self.path}>"
+        return f"<run {self._path}>"
 
     async def _runs(self) -> Runs:
         runs = self.workflow.runs()
-        await runs.check_access(self.workflow.name, self.path)
+        await runs.check_access(self.workflow.name, self.path, self.id)
         return runs
 
     async def result(self) -> R:
@@ -129,7 +135,7 @@ class Handle(Generic[R]):
         """
         runs = await self._runs()
         id = id or runs.entropy.identifier()  # noqa: A001
-        await _acting(fork(runs, self.path, step, id))
+        await _acting(fork(runs, self.path, step, self.workflow.id_prefix() + id))
         return Handle(self.workflow, id)
 
 
@@ -144,6 +150,7 @@ class Workflow(Generic[P, R]):
         patches: tuple[str, ...] = (),
         *,
         encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
         queue: Queue | None = None,
     ) -> None:
         if type(version) is not int or not 1 <= version <= 1_000_000:
@@ -155,6 +162,7 @@ class Workflow(Generic[P, R]):
         self.base: str = checked_name("a workflow", name)
         """The name that all versions share."""
         self.encrypt: EncryptionKeys | None = encrypt
+        self.per_tenant: bool = per_tenant
         self.queue: Queue | None = queue
         """The default queue of its runs."""
         self.name: str = self.base + (f"@{version}" if version > 1 else "")
@@ -274,10 +282,15 @@ class Workflow(Generic[P, R]):
             id_ = self.id_here(here.execution)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
-        id_ = await _acting(
-            runs.start(self, id_ or runs.entropy.identifier(), arguments, recognized, options)
-        )
-        return Handle(self, id_)
+        if (prefix := self.id_prefix()) and options.key:
+            options = msgspec.structs.replace(options, key=prefix + options.key)
+        id_ = prefix + (id_ or runs.entropy.identifier())
+        id_ = await _acting(runs.start(self, id_, arguments, recognized, options))
+        return Handle(self, id_.removeprefix(prefix))
+
+    def id_prefix(self) -> str:
+        """Return what the stored ids of the caller's runs begin with. Empty without `per_tenant`."""
+        return tenant_prefix(self) if self.per_tenant else ""
 
     def id_here(self, execution: Execution) -> str:
         """Return the id for the next run that `execution` starts. It is the same on every attempt."""
@@ -289,6 +302,11 @@ class Workflow(Generic[P, R]):
         There is one run for each tick. It has no arguments, or gets the time of the tick. Raises
         `InvalidConfiguration` if the workflow takes something else.
         """
+        if self.per_tenant:
+            raise InvalidConfiguration(
+                f"the workflow {self.name} is kept per tenant, and a schedule has no tenant",
+                hint="schedule a function that starts it within as_tenant(NAME)",
+            )
         takes_time = bool(self._defaults)
 
         def arguments(tick: float) -> tuple[datetime, ...]:

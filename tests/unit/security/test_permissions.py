@@ -253,7 +253,7 @@ TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
         (EVERY, Permissions.authorize, "cached == who", "cached"),
         (EVERY, Transaction.delete, '"write"', '"read"'),
         (EVERY, Topic._authorized, "self._ruled_as", "self.name"),
-        (TRAVELS, binding._outgoing, "metadata.principal", "None"),
+        (TRAVELS, binding._outgoing, "retry=0", "retry=0, principal=None"),
         (TRAVELS, ledger._scope, "call.principal.identity", "0"),
         (RUNS, Runs.check_access, "tenant == who.tenant", "True"),
         (RUNS, Runs._is_there, "who is not None", "False"),
