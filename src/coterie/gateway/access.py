@@ -74,6 +74,10 @@ class Access:
         Without principals, whoever is let in may do everything.
         """
 
+    def may_browse(self, exchange: Exchange) -> bool:
+        """Return whether the sender may learn which methods there are."""
+        return exchange.principal is None
+
     async def check_revocation(self, exchange: Exchange) -> None:
         """Raise a 401 if the request's API key or session has been revoked."""
 

@@ -212,10 +212,12 @@ class Gateway:
 
     async def _page(self, exchange: Exchange) -> None:
         anonymous = exchange.principal is not None and not exchange.principal.name
-        # The hint of a 404 names methods, so anonymous callers get it only if they may see the index.
+        # Anonymous callers get a 401 for every path, so that they cannot probe for names.
         if exchange.path not in OPEN_PATHS and (anonymous or exchange.path in self._pages):
             self._access.authorize(exchange, "view", "metrics" if exchange.path == "/metrics" else "pages")
         if exchange.path not in self._pages:
+            if not self._access.may_browse(exchange):  # The hint would name methods.
+                raise NotFound("there is nothing at this path")
             raise self._no_such_path(exchange.path)
         if exchange.method not in {"GET", "HEAD"}:
             await exchange.answer_other_method(b"GET, HEAD, OPTIONS")

@@ -120,6 +120,10 @@ class AuthenticatingAccess(Access):
                 raise HttpError(303, "this needs a login", headers=[login]) from None
             raise unauthorized("this needs a token", b"Bearer") from None
 
+    def may_browse(self, exchange: Exchange) -> bool:
+        who = exchange.principal
+        return who is None or self._block.permissions.holds(who, "coterie:pages")
+
     async def check_revocation(self, exchange: Exchange) -> None:
         if exchange.credential and await self._runtime.ports.store.get(exchange.credential) is None:
             raise unauthorized("the API key or session was revoked", b'Bearer error="invalid_token"')
@@ -153,6 +157,6 @@ def _name_in(certificate: dict[str, Any]) -> str:
     """Return a certificate's URI (a SPIFFE ID), or else its first DNS name or email address."""
     for wanted in ("URI", "DNS", "email"):
         for kind, name in certificate.get("subjectAltName", ()):
-            if kind == wanted:
+            if kind == wanted and (kind == "URI" or "://" not in name):
                 return str(name)
     raise PermissionDenied("the client certificate has no URI, DNS name or email address")

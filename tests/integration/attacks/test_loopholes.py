@@ -165,3 +165,12 @@ async def test_calls_for_a_principal_avoid_older_nodes(tmp_path: Path) -> None:
         async with app.connect(engine):
             with acting_as(ADA):
                 assert set(await asyncio.gather(*(notes.where() for _ in range(20)))) == {"new"}
+
+
+async def test_a_404_names_methods_only_to_those_who_may_see_the_index() -> None:
+    async with served(api_keys=True) as (node, web):
+        for role in ("clerk", "coterie-viewer"):
+            key = await ApiKeys(node.runtime).create(Principal("service", "x", roles=(role,)), 3600)
+            for path in ("/Shop/x", "/Shop/privat", "/Shp/privat"):
+                reply = await web.post(path, headers=bearer(key))
+                assert (reply.status_code, "private" in reply.text) == (404, role != "clerk")
