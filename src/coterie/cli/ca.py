@@ -5,16 +5,16 @@ The commands import `security.pki` when they run, so that `--help` works without
 
 from __future__ import annotations
 
+import re
 import shlex
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -27,22 +27,25 @@ from .options import (
     Command,
     F,
     Group,
+    always_audit,
     as_json,
     connected,
     engine_options,
     epilog,
     load,
-    run_async,
     seconds,
     target,
+    with_runtime,
 )
-from .output import echo, print_json
+from .output import echo, moment, print_json, print_table
 
 if TYPE_CHECKING:
     from ..security.pki.authority import Authority
     from ..security.pki.enrollment import Enrollment
 
-__all__ = ["command", "enrollment", "host_name", "report_certificate"]
+__all__ = ["command", "host_name", "report_certificate", "with_enrollment"]
+
+T = TypeVar("T")
 
 host_name: Callable[[F], F] = click.option(
     "--name",
@@ -85,13 +88,13 @@ def _authority(app: App, config: NodeConfig) -> Authority:
     return Authority.load(config.ca_file(app.name))
 
 
-@asynccontextmanager
-async def enrollment(app: App, config: NodeConfig) -> AsyncIterator[Enrollment]:
-    """Open the CA's entries in the Store. That needs no certificate, because it calls no node."""
+def with_enrollment(app: App, config: NodeConfig, body: Callable[[Enrollment], Awaitable[T]]) -> T:
+    """Run `body` on the CA's entries in the Store. That needs no certificate, because it calls no node."""
     from ..security.pki.enrollment import Enrollment
 
-    async with connected(app, replace(config, tls="mesh", certificates="", ca="")) as connection:
-        yield Enrollment(connection.runtime)
+    always_audit()
+    without_tls = replace(config, tls="mesh", certificates="", ca="", tls_members="", tls_peers="")
+    return with_runtime(app, without_tls, lambda runtime: body(Enrollment(runtime)))
 
 
 def _report(json_: bool, text: str, **facts: object) -> None:
@@ -146,7 +149,11 @@ def issue(target: str, name: str, out: Path | None, lifetime_s: float, json_: bo
     """Write a key and a certificate for the host NAME, to be copied there."""
     app, config, _ = load(target, options)
     authority, directory = _authority(app, config), out or Path(f"{name}.tls")
-    authority.issue_files(directory, app.name, name, time.time(), SystemEntropy(), lifetime_s=lifetime_s)
+
+    async def write(_: Enrollment) -> None:  # By now, the audit log has the command.
+        authority.issue_files(directory, app.name, name, time.time(), SystemEntropy(), lifetime_s=lifetime_s)
+
+    with_enrollment(app, config, write)
     report_certificate(directory, json_)
 
 
@@ -162,14 +169,48 @@ def token(target: str, names: str, uses: int, lifetime_s: float, json_: bool, **
     """Print the command with which other hosts join."""
     app, config, _ = load(target, options)
     made = _authority(app, config).token(app.name, names, uses, time.time() + lifetime_s, SystemEntropy())
+    always_audit(id=made.claims.id, names=names, uses=uses)
+    with_enrollment(app, config, lambda here: here.register(made.claims))
     line = f"coterie join {shlex.quote(target)} {made.reveal()}"
-    _report(json_, line, token=made.reveal(), expires=made.claims.not_after)
+    _report(json_, line, id=made.claims.id, token=made.reveal(), expires=made.claims.not_after)
+
+
+@_subcommand("coterie ca tokens shop:app")
+def tokens(target: str, json_: bool, **options: Any) -> None:
+    """List the join tokens that have not expired. Times are UTC."""
+    app, config, _ = load(target, options)
+    records = with_enrollment(app, config, lambda here: here.tokens())
+    valid = [(each.claims, len(each.hosts)) for each in records if each.claims.not_after >= time.time()]
+    if json_:
+        print_json(
+            [
+                {"id": c.id, "names": c.names, "used": n, "uses": c.uses, "expires": c.not_after}
+                for c, n in valid
+            ]
+        )
+    else:
+        rows = [(c.id, c.names, f"{n} of {c.uses}", moment(c.not_after)) for c, n in valid]
+        print_table(("id", "names", "used", "expires"), rows)
+
+
+@_subcommand("coterie ca revoke shop:app 9f86d081884c7d65")
+@click.argument("given", metavar="ID|TOKEN")
+def revoke(target: str, given: str, json_: bool, **options: Any) -> None:
+    """Revoke a join token. To revoke a host, use `coterie ca deny`."""
+    from ..security.pki.authority import JoinToken
+
+    app, config, _ = load(target, options)
+    id_ = given if re.fullmatch(r"[0-9a-f]{16}", given) else JoinToken.parse(given).claims.id
+    always_audit(id=id_)
+    with_enrollment(app, config, lambda here: here.revoke(id_))
+    joined = f"coterie audit {shlex.quote(target)} --who token:{id_}"
+    _report(json_, f"Revoked. Hosts that have joined keep their certificates: see `{joined}`.", id=id_)
 
 
 @_subcommand("coterie ca deny shop:app web-3", "coterie ca deny shop:app spiffe://example.org/web --undo")
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Accept the name again, with every certificate that it has.")
-@click.option("--exact", is_flag=True, help="NAME is a whole identity, such as a DNS name of another PKI.")
+@click.option("--exact", is_flag=True, help="NAME is an identity of another PKI, or issuer:COMMON-NAME.")
 def deny(target: str, name: str, undo: bool, exact: bool, json_: bool, **options: Any) -> None:
     """Revoke the host or SPIFFE ID NAME: close its connections, and refuse new ones and renewals."""
     from ..security.pki.authority import check_name
@@ -177,12 +218,7 @@ def deny(target: str, name: str, undo: bool, exact: bool, json_: bool, **options
     app, config, _ = load(target, options)
     if not exact and "://" not in name:
         name = node_identity(_authority(app, config).cluster, app.name, check_name(name))
-
-    async def record() -> None:
-        async with enrollment(app, config) as here:
-            await here.deny(name, undo=undo)
-
-    run_async(record())
+    with_enrollment(app, config, lambda here: here.deny(name, undo=undo))
     text = "is accepted again." if undo else "is denied. If it was stolen, change the engine's password too."
     _report(json_, f"{name} {text}", identity=name, denied=not undo)
 
@@ -196,19 +232,18 @@ def roll(target: str, finish: bool, force: bool, json_: bool, **options: Any) ->
     old, file = _authority(app, config), config.ca_file(app.name)
     new = old.finish_roll(time.time()) if finish else old.roll(time.time(), SystemEntropy())
 
-    async def change() -> None:
-        async with enrollment(app, config) as here:
-            if not await here.publish(old):
-                raise Conflict(f"{file} is outdated", hint="use the host on which the root was last rolled")
-            if finish and not force and (behind := await _behind(app, config, old)):
-                raise Conflict(
-                    f"these nodes do not answer, or still need the old root: {', '.join(behind)}",
-                    hint="wait until they have renewed; `coterie status` shows what keeps them",
-                )
-            new.save(file)
-            await here.publish(new)
+    async def change(here: Enrollment) -> None:
+        if not await here.publish(old):
+            raise Conflict(f"{file} is outdated", hint="use the host on which the root was last rolled")
+        if finish and not force and (behind := await _behind(app, config, old)):
+            raise Conflict(
+                f"these nodes do not answer, or still need the old root: {', '.join(behind)}",
+                hint="wait until they have renewed; `coterie status` shows what keeps them",
+            )
+        new.save(file)
+        await here.publish(new)
 
-    run_async(change())
+    with_enrollment(app, config, change)
     names = [root.name for root in new.roots]
     then = "" if finish else f" Then run `coterie ca roll {target} --finish`."
     _report(

@@ -13,9 +13,20 @@ import click
 
 from ..errors import InvalidArgument
 from ..node import NodeConfig
-from ..node.data import Difference, Source, compare, export_data, import_data, open_data
+from ..node.data import Difference, EngineData, Source, compare, export_data, import_data, open_data
 from ..node.data_file import DataFile
-from .options import SOURCE_VARIABLE, Command, Group, as_json, engine_options, epilog, load, run_async, target
+from .options import (
+    SOURCE_VARIABLE,
+    Command,
+    Group,
+    as_json,
+    audit_command,
+    engine_options,
+    epilog,
+    load,
+    run_async,
+    target,
+)
 from .output import echo, print_json
 
 __all__ = ["command"]
@@ -54,6 +65,7 @@ def export(target: str, file: Path, json_: bool, **options: Any) -> None:
 
     async def body() -> Difference:
         async with open_data(app.name, config, source=True) as data:
+            await audit_command(data.store, app.name)
             return await export_data(data, file, _Progress("exported"))
 
     _print(run_async(body()), f"exported to {file}", json_=json_)
@@ -92,9 +104,14 @@ def import_(target: str, source: str, running: bool, replace: bool, json_: bool,
 
     async def body() -> Difference:
         async with _open(source, app.name, config) as data, open_data(app.name, config) as engine:
-            return await import_data(
+            if isinstance(data, EngineData):
+                await audit_command(data.store, app.name)
+            found = await import_data(
                 data, engine, running=running, replace=replace, progress=_Progress("compared")
             )
+            if not running:  # Only now, because the log itself may have come with the data.
+                await audit_command(engine.store, app.name)
+            return found
 
     found = run_async(body())
     _print(

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from .ca import enrollment, host_name, report_certificate
-from .options import Command, as_json, engine_options, epilog, load, run_async, target
+from .ca import host_name, report_certificate, with_enrollment
+from .options import Command, as_json, engine_options, epilog, load, target
 from .output import echo, span
 
 __all__ = ["command"]
@@ -40,12 +40,7 @@ def command(target: str, token: str, host: str, json_: bool, **options: Any) -> 
     parsed = JoinToken.parse(sys.stdin.read() if token == "-" else token)  # noqa: S105 - not a password
     app, config, _ = load(target, options)
     directory = config.certificate_directory(app.name)
-
-    async def join() -> float:
-        async with enrollment(app, config) as here:
-            return await here.join(parsed, host, directory)
-
-    ahead_s = run_async(join())
+    ahead_s = with_enrollment(app, config, lambda here: here.join(parsed, host, directory))
     report_certificate(directory, json_, clock_ahead_s=round(ahead_s, 1))
     if abs(ahead_s) > _SKEW_S:
         way = "ahead of" if ahead_s > 0 else "behind"

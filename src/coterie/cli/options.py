@@ -31,7 +31,9 @@ __all__ = [
     "F",
     "Group",
     "ListGroup",
+    "always_audit",
     "as_json",
+    "audit_command",
     "connected",
     "engine_options",
     "epilog",
@@ -56,7 +58,8 @@ SOURCE_VARIABLE = "COTERIE_SOURCE"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
-_UNAUDITED = {"list", "status", "verify"}
+_UNAUDITED = {"list", "status", "tokens", "verify"}
+_AUDIT_DETAILS = "coterie.audit"
 _AUDITED_PARAMETERS = (
     "undo",
     "finish",
@@ -71,6 +74,9 @@ _AUDITED_PARAMETERS = (
     "group",
     "roles",
     "tenant",
+    "lifetime_s",
+    "file",
+    "replace",
 )
 """What the audit log shows of a command. Values and URLs are left out, since they may hold secrets."""
 
@@ -93,7 +99,10 @@ _ENGINE = (
     ),
     click.option("--certificates", metavar="DIR", help="This host's certificate, key and trusted roots."),
     click.option("--tls", metavar="auto|always|mesh", help="Which connections between nodes use TLS."),
-    click.option("--tls-peers", metavar="PATTERNS", help="Further identities to accept in certificates."),
+    click.option("--tls-members", metavar="PATTERNS", help="Further identities with full access."),
+    click.option(
+        "--tls-peers", metavar="PATTERNS", help="Identities of other apps, which reach only exports."
+    ),
 )
 _NODE = (
     click.option("--ca", metavar="FILE", help="The CA's file, if this node issues certificates."),
@@ -122,6 +131,7 @@ _NODE = (
     click.option(
         "--runs-s", type=float, metavar="SECONDS", help="How long ended runs of workflows are kept."
     ),
+    click.option("--audit-s", type=float, metavar="SECONDS", help="How long the audit log keeps an event."),
     click.option("--zone", metavar="NAME", help="Where the node is, for callers that prefer what is near."),
     click.option("--weight", type=float, metavar="NUMBER", help="Its share of the calls beside the others'."),
 )
@@ -272,7 +282,8 @@ async def connected(
             async with asyncio.timeout(_CONNECT_S):
                 connecting = connect(app, config=config, timeout_s=timeout_s)
                 connection = await stack.enter_async_context(connecting)
-                await _audit(connection.runtime)
+                runtime = connection.runtime
+                await audit_command(runtime.ports.store, app.name, create=bool(runtime.operations.authorizer))
         except TimeoutError:
             raise Unavailable(
                 f"{place_of(app, config)} does not answer",
@@ -285,21 +296,28 @@ async def connected(
         yield connection
 
 
-async def _audit(runtime: Runtime) -> None:
+def always_audit(**details: object) -> None:
+    """Have the running command recorded even if the app has no audit log yet, with further details."""
+    click.get_current_context().meta.setdefault(_AUDIT_DETAILS, {}).update(details)
+
+
+async def audit_command(store: Store, app: str, *, create: bool = False) -> None:
     """Record the running command. Once a log exists, a copy of the program without rules cannot avoid it."""
     context = click.get_current_context(silent=True)
     if context is None or context.command.name in _UNAUDITED:
         return
-    from ..security.audit import START, AuditLog
+    from ..engines.system import SystemClock, SystemEntropy
+    from ..security.audit import START, AuditChain
 
-    log = AuditLog(runtime)
-    if runtime.operations.authorizer is None and await log.head() == START:
+    log = AuditChain(store, app, clock=SystemClock(), entropy=SystemEntropy())
+    if not create and _AUDIT_DETAILS not in context.meta and await log.head() == START:
         return
     try:
         user = pwd.getpwuid(os.getuid()).pw_name
     except KeyError:  # As in many containers.
         user = str(os.getuid())
     given = {name: value for name in _AUDITED_PARAMETERS if (value := context.params.get(name))}
+    given |= context.meta.get(_AUDIT_DETAILS, {})
     detail = " ".join(f"{k}={','.join(map(str, v)) if isinstance(v, tuple) else v}" for k, v in given.items())
     await log.append("run", context.command_path, detail, who=f"operator:{user}@{os.uname().nodename}")
 

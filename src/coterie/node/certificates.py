@@ -14,7 +14,7 @@ from ..errors import CoterieError, InvalidConfiguration, PermissionDenied
 from ..ports.store import Batch
 from ..runtime import Runtime, follow
 from ..security.pki.authority import BACKDATE_S, Authority
-from ..security.pki.certificates import ROOT_PREFIX
+from ..security.pki.certificates import ROOT_PREFIX, roots_of
 from ..security.pki.credentials import FileCredentials, utc
 from ..security.pki.enrollment import Enrollment, Trust
 from ..telemetry import Family, gauge
@@ -130,6 +130,11 @@ class CertificateBlock(TlsBlock):
         yield from self._failures.values()
         if self._age > 0.75:
             yield "the certificate has less than a quarter of its lifetime left"
+        if not self._renewable:  # Many a PKI issues certificates that outlive their intermediate.
+            leaf = self.credentials.contexts().certificate
+            for each in roots_of(self.credentials.chain).values():
+                if each.not_after < leaf.not_after:
+                    yield f"the intermediate {each.identity} expires first, at {utc(each.not_after)}"
         root = max(self.credentials.contexts().roots.values(), key=lambda each: each.not_after)
         if root.not_after - self._time() < min(_ROOT_WARNING_S, (root.not_after - root.not_before) / 4):
             yield f"the newest root expires at {utc(root.not_after)}"

@@ -5,6 +5,7 @@ differences. It does so again until there are none. So an interrupted one resume
 began while nodes were running ends with a short round, and all that was written has been read again.
 
 Leases and what nodes hold under them are not data: locks, memberships, and claims of calls under way.
+An import only ever adds to the audit log, and a comparison ignores it.
 """
 
 from __future__ import annotations
@@ -338,7 +339,12 @@ class _Round:
 
     async def run(self) -> Difference:
         """Compare everything once."""
+        audit = f"{self._target.app}/audit/"
+        extends_audit = self._write and await self._continues_log(audit)
         async for wanted, there in _differences(self._wanted(), self._target.entries()):
+            item = wanted or there
+            if item and item.key.startswith(audit) and (there is not None or not extends_audit):
+                continue
             if wanted is not None:
                 self._found.missing += 1
                 if self._puts and (self._puts[-1].kept_s > 0) != (wanted.kept_s > 0):
@@ -354,6 +360,15 @@ class _Round:
         if self._topics:
             await self._compare_records()
         return self._found
+
+    async def _continues_log(self, prefix: str) -> bool:
+        """Return whether the engine has no audit log, or the source has its newest link."""
+        newest = (await self._target.store.scan(prefix, limit=1)).entries
+        if newest:
+            async for item in self._source.entries():
+                if item.key >= newest[0].key:
+                    return (item.key, item.value) == (newest[0].key, newest[0].value)
+        return not newest
 
     @property
     def _most_keys(self) -> int:

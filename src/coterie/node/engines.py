@@ -64,10 +64,11 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
     if config.wire or config.tls == "mesh":
         return None
     directory = config.certificate_directory(app)
-    if config.certificates or config.ca or config.tls_peers or (directory / "tls.crt").exists():
+    peers, members = (each.replace(",", " ").split() for each in (config.tls_peers, config.tls_members))
+    if config.certificates or config.ca or peers or members or (directory / "tls.crt").exists():
         from ..security.pki.credentials import FileCredentials
 
-        return FileCredentials(directory.absolute(), config.tls_peers.replace(",", " ").split(), clock=clock)
+        return FileCredentials(directory.absolute(), peers, members=members, clock=clock)
     if config.cluster_key:
         from ..security.pki.credentials import KeyCredentials
 

@@ -25,9 +25,10 @@ from .addresses import parse_advertise
 if TYPE_CHECKING:
     from .secrets import Secret
 
-__all__ = ["CONFIG_FILE", "OPTIONS", "SOURCES", "NodeConfig", "Option", "Setting", "resolve"]
+__all__ = ["CONFIG_FILE", "MIN_AUDIT_S", "OPTIONS", "SOURCES", "NodeConfig", "Option", "Setting", "resolve"]
 
 CONFIG_FILE = "coterie.toml"
+MIN_AUDIT_S = 30 * 86400
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -60,8 +61,10 @@ class NodeConfig:
     """The CA's file, on nodes that issue certificates; by default `<data>/<app>.ca`, if present."""
     tls: str = "auto"
     """`auto`; `always` for TLS on loopback too; `mesh` for none, if proxies encrypt the traffic already."""
+    tls_members: str = ""
+    """Further certificate identities with full access, as nodes have: comma-separated patterns with `*`."""
     tls_peers: str = ""
-    """Further identities to accept in certificates: patterns with `*`, separated by commas."""
+    """The identities of other apps, in the same form. They reach only exported services."""
     http_token: str = field(default="", repr=False)
     """A bearer token that HTTP clients must send; needed to listen beyond loopback."""
     lease_s: float = 0.0
@@ -76,6 +79,8 @@ class NodeConfig:
     """How long the replies of idempotent calls are kept at least, in seconds."""
     runs_s: float = 7 * 86400.0
     """How long the runs of workflows are kept after they end, with their ids and results, in seconds."""
+    audit_s: float = 400 * 86400.0
+    """How long the audit log keeps an event, in seconds; at least 30 days."""
     zone: str = ""
     """Where the node is, for callers that prefer what is near: a rack, a data centre, a region."""
     weight: float = 1.0
@@ -140,6 +145,11 @@ class NodeConfig:
                 "certificates, ca and tls=always have no effect together with wire or tls=mesh",
                 hint="remove one side; calls over NATS are encrypted with a natss:// URL",
             )
+        if (self.wire or self.tls == "mesh") and (self.tls_members or self.tls_peers):
+            raise InvalidConfiguration(
+                "tls_members and tls_peers cannot be enforced together with wire or tls=mesh",
+                hint="remove one side; without certificates, every caller has full access",
+            )
 
     def _check_tracing(self) -> None:
         if self.tracing not in {"on", "off"}:
@@ -149,6 +159,10 @@ class NodeConfig:
                 raise InvalidConfiguration(f"{name} must be between 0 and {most}, not {getattr(self, name)}")
 
     def _check_deployment(self) -> None:
+        if not self.audit_s >= MIN_AUDIT_S:
+            raise InvalidConfiguration(
+                f"audit_s must be at least {MIN_AUDIT_S} (30 days), not {self.audit_s}"
+            )
         if self.advertise:
             parse_advertise(self.advertise)
             if self.listen.startswith(("unix:", "memory:")):

@@ -2,25 +2,34 @@
 
 Whoever can write to the engine can also compute a new chain. So the hashes have to leave the engine: every
 node writes them to its own log, and `verify` compares the chain with such checkpoints.
+
+Links are deleted only by age, so that nobody can push an event out with a flood. One expired link always
+stays: its time shows that nothing recent is missing before it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import NamedTuple
 
 import msgspec
 
-from ..errors import Conflict, CorruptData
+from ..errors import Conflict, CorruptData, NotFound
+from ..ports import Clock, Entropy, Store
 from ..ports.store import ABSENT, Check, Commit, Entry, Put
 from ..runtime import Attempts, Runtime
+from ..runtime.config import MIN_AUDIT_S
 
-__all__ = ["START", "AuditEvent", "AuditLog", "Checkpoint", "Link"]
+__all__ = ["START", "AuditChain", "AuditEvent", "AuditLog", "Checkpoint", "Link"]
 
 _LAST = 10**15 - 1
 """Keys count down from here, so that a scan finds the newest link first."""
+_DAY_S = 86400
+_TRIM_LINKS = 50
 
 
 class AuditEvent(msgspec.Struct, frozen=True):
@@ -42,6 +51,11 @@ class Link(msgspec.Struct, frozen=True):
     previous: str
     events: Sequence[AuditEvent]
 
+    @property
+    def time(self) -> float:
+        """The time of its latest event; 0 if it is unreadable."""
+        return max((event.time for event in self.events), default=0.0)
+
 
 class Checkpoint(NamedTuple):
     """The number and SHA-256 of a link. It vouches for the whole log up to there."""
@@ -56,19 +70,21 @@ class Checkpoint(NamedTuple):
 START = Checkpoint(0, "")
 
 
-class AuditLog:
-    """Appends to the audit log of an app, reads it and verifies it. There is no way to delete from it."""
+class AuditChain:
+    """Appends to the audit log of an app, reads it, verifies it, and deletes what has expired."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self._store = runtime.ports.store
-        self._prefix = f"{runtime.app.name}/audit/"
+    def __init__(self, store: Store, app: str, *, clock: Clock, entropy: Entropy, node: str = "") -> None:
+        self._store = store
+        self._prefix = f"{app}/audit/"
+        self._clock = clock
+        self._entropy = entropy
+        self._node = node
 
     def event(
         self, who: str, action: str, target: str, detail: str = "", *, allowed: bool = True, count: int = 1
     ) -> AuditEvent:
         """Return an event that happens here and now."""
-        now, node = self._runtime.ports.clock.time(), self._runtime.name
+        now, node = self._clock.time(), self._node
         return AuditEvent(
             now, node, _clipped(who), action, _clipped(target), _clipped(detail), allowed, count
         )
@@ -79,7 +95,7 @@ class AuditLog:
 
     async def write(self, events: Sequence[AuditEvent]) -> None:
         """Add one link to the chain."""
-        async for _ in Attempts(self._runtime.ports.entropy):
+        async for _ in Attempts(self._entropy):
             head = await self.head()
             put = Put(self._key(head.number + 1), msgspec.json.encode(Link(head.digest, events)))
             with suppress(Conflict):
@@ -108,7 +124,11 @@ class AuditLog:
             more = page.more
 
     async def verify(self, checkpoints: Iterable[Checkpoint] = ()) -> Checkpoint:
-        """Return the newest checkpoint; raise `CorruptData` if the chain is broken or lacks a checkpoint."""
+        """Return the newest checkpoint; raise `CorruptData` if the chain is broken or lacks a checkpoint.
+
+        Raises `NotFound` for a checkpoint from before the oldest link, since that proves nothing.
+        """
+        oldest = 0.0
         missing, head, expected = set(checkpoints) - {START}, START, START
         async for found, link in self.newest_first():
             if head == START:
@@ -116,12 +136,49 @@ class AuditLog:
             elif found != expected:
                 raise _tampered(expected.number)
             missing.discard(found)
-            expected = Checkpoint(found.number - 1, link.previous)
-        if expected != START:
+            expected, oldest = Checkpoint(found.number - 1, link.previous), link.time
+        # A day of leeway, since the node that trimmed the log has another clock.
+        if expected != START and not 0 < oldest < self._clock.time() - MIN_AUDIT_S + _DAY_S:
             raise _tampered(expected.number)
+        if missing and max(missing).number <= expected.number:
+            raise NotFound(
+                f"the audit log now begins with link {expected.number + 1}, after that checkpoint",
+                hint="use a later one; if this one is younger than audit_s, somebody has cut the log",
+            )
         if missing:
             raise _tampered(min(missing).number)
         return head
+
+    async def trim(self, keep_s: float) -> None:
+        """Delete the oldest links if they are older than `keep_s` seconds, and record that.
+
+        One call deletes at most a day of history, so that a wrong clock cannot wipe the log at once.
+        """
+        links = await self._oldest_first(await self._first_number())
+        if len(links) < 2:
+            return
+        today = self._clock.time() // _DAY_S * _DAY_S
+        before, recorded = min(today - keep_s, links[1][1].time + _DAY_S), False
+        while len(expired := [at for at, _ in takewhile(lambda each: each[1].time < before, links)]) > 1:
+            if not recorded:
+                await self.append("trim", "audit", f"from link {expired[0].number}, audit_s={keep_s:.0f}")
+                recorded = True
+            await self._store.commit(Commit(deletes=tuple(self._key(at.number) for at in expired[:-1])))
+            links = await self._oldest_first(expired[-1].number)
+
+    async def _first_number(self) -> int:
+        """Find the oldest link by bisection: a scan would reach it last."""
+        low, high = 1, (await self.head()).number
+        while low < high:
+            middle = (low + high) // 2
+            low, high = (low, middle) if await self.get(middle) else (middle + 1, high)
+        return low
+
+    async def _oldest_first(self, number: int) -> list[tuple[Checkpoint, Link]]:
+        """Return the links from `number` on: as many as one commit can delete, and one more."""
+        count = 1 + (_TRIM_LINKS if self._store.guarantees.multi_key_commit else 1)
+        found = await asyncio.gather(*map(self.get, range(number, number + count)))
+        return [each for each in found if each is not None]
 
     def _key(self, number: int) -> str:
         return f"{self._prefix}{_LAST - number:015d}"
@@ -135,6 +192,14 @@ class AuditLog:
         except (msgspec.DecodeError, UnicodeError):  # It breaks the chain, but must not stop the log.
             link = Link("unreadable", ())
         return Checkpoint(_LAST - int(name), hashlib.sha256(entry.value).hexdigest()), link
+
+
+class AuditLog(AuditChain):
+    """The audit log of the app that `runtime` runs."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        ports, app = runtime.ports, runtime.app.name
+        super().__init__(ports.store, app, clock=ports.clock, entropy=ports.entropy, node=runtime.name)
 
 
 def _clipped(text: str) -> str:

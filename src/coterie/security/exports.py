@@ -6,15 +6,17 @@ Such a call names both apps and the version in its target: `web>billing@1.2/Bill
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
+from fnmatch import translate
 from typing import Any, cast
 
 import msgspec
 
 from ..context import Metadata, Principal
-from ..errors import NotFound, Outcome, PermissionDenied, RemoteError
+from ..errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
 from ..membership import Endpoint, MemberDirectory
 from ..membership.membership import Membership
 from ..ports.wire import Channel, Failure, Handlers, Request
@@ -29,8 +31,10 @@ __all__ = ["FOR_TENANTS", "ExportBlock"]
 FOR_TENANTS = "coterie:tenants"
 """The permission of an app that is trusted to say which tenant it calls for."""
 _TARGET = re.compile(rf"([\w-]{{1,64}})>([\w-]{{1,64}})@({VERSION})/(.*)", re.ASCII | re.DOTALL)
-_IDENTITY = re.compile(r"spiffe://[^/]+/app/([^/]+)/node/.*", re.DOTALL)
-"""It must match all that `.../node/*` in `tls_peers` admits: any other identity counts as a member."""
+_TRUST_DOMAIN = re.compile(r"spiffe://[\w.-]+/")
+_NOT_ISOLATED = "without certificates, an app that can call the exports has full access to this app"
+
+_log = logging.getLogger("coterie.security")
 
 
 class ExportBlock(Block):
@@ -40,38 +44,65 @@ class ExportBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
+        self._credentials = credentials = cast("NodeCredentials | None", runtime.ports.credentials)
+        self._isolated = credentials is not None and not credentials.from_key
         self._routes: list[_Route] = []
         for client in cast("ServiceDeclarations", runtime.app).tuned:
             if client.provider is not None:
                 route = _Route(runtime, client.service.name, client.provider)
                 runtime.bindings[Provider, client] = route
                 self._routes.append(route)
-        runtime.bindings[Export] = lambda handlers: _Guard(runtime, handlers).handlers()
+        runtime.bindings[Export] = lambda handlers: _Guard(runtime, credentials, handlers).handlers()
 
     async def open(self) -> None:
-        credentials = self.runtime.ports.credentials
-        if isinstance(credentials, NodeCredentials) and _IDENTITY.fullmatch(credentials.identity):
+        if (credentials := self._credentials) is not None:
             members_at = credentials.registered_at
-            credentials.registered_at = lambda address: members_at(address) or self._expected_at(address)
+            providers = [(each, _identity_of(each.provider, credentials)) for each in self._routes]
+            # Only the app that we mean may answer at an address, so that no peer can pose as another.
+            credentials.registered_at = lambda address: (
+                members_at(address)
+                or [identity for route, identity in providers if address in route]
+                or credentials.members
+            )
+        if self.runtime.node and "warning" in self.status():
+            _log.warning("%s. If its team should not have that, run `coterie ca init`", _NOT_ISOLATED)
         for route in self._routes:
             await route.open()
-
-    def _expected_at(self, address: str) -> list[str]:
-        """Return the identities that may answer at an address, so that no app can pose as another."""
-        return [f"spiffe://*/app/{each.provider.app}/node/*" for each in self._routes if address in each]
 
     async def close(self) -> None:
         for route in self._routes:
             await route.close()
 
     def status(self) -> Mapping[str, Any]:
-        return {name: " and ".join(each.versions) for name, each in self.runtime.app.declared(Export).items()}
+        app, config = self.runtime.app, self.runtime.config
+        status = {name: " and ".join(each.versions) for name, each in app.declared(Export).items()}
+        if status and not self._isolated and (config.cluster_key or config.wire):
+            status["warning"] = _NOT_ISOLATED
+        return status
+
+
+def _identity_of(provider: Provider, credentials: NodeCredentials) -> str:
+    """Return the pattern that the certificates of a provider must match."""
+    if provider.identity:
+        return provider.identity
+    if domain := _TRUST_DOMAIN.match(credentials.identity):
+        return f"{domain[0]}app/{provider.app}/node/*"
+    raise InvalidConfiguration(
+        f"{credentials.identity} is not a SPIFFE ID, so the identity of the app {provider.app} is unknown",
+        hint="name the one in its certificates: app.client(..., identity=...)",
+    )
 
 
 class _Guard:
     """Stands between the wire and the handlers of a node."""
 
-    def __init__(self, runtime: Runtime, inner: Handlers) -> None:
+    def __init__(self, runtime: Runtime, credentials: NodeCredentials | None, inner: Handlers) -> None:
+        members = [] if credentials is None else [*credentials.members]
+        if credentials is None or credentials.from_key:
+            members.append("")  # A connection without TLS has no identity.
+        self._members = re.compile("|".join(map(translate, members)))
+        domain = _TRUST_DOMAIN.match("" if credentials is None else credentials.identity)
+        self._apps = domain and re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
         self._app = runtime.app.name
         self._exports = runtime.app.declared(Export)
         self._permissions: Permissions = runtime.bindings.get(Permissions) or Permissions(runtime.app)
@@ -84,7 +115,13 @@ class _Guard:
         )
 
     def _is_member(self, identity: str) -> bool:
-        return (found := _IDENTITY.fullmatch(identity)) is None or found[1] == self._app
+        return self._members.match(identity) is not None
+
+    def _principal(self, identity: str, claimed: str) -> Principal:
+        """Return who calls an export. The name of an app counts only within this node's trust domain."""
+        if self._apps and (certified := self._apps.match(identity)):
+            return Principal("app", certified[1])
+        return Principal("app", claimed) if self._is_member(identity) else Principal("cert", identity)
 
     def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
         return self._answer(request) if self._admit(request) else self._inner.request(request)
@@ -120,11 +157,10 @@ class _Guard:
                 return False
             raise PermissionDenied(
                 f"{request.identity} may only call the services that {self._app} exports",
-                hint=f"use app.client(..., app={self._app!r}, version=...)",
+                hint=f"use app.client(..., app={self._app!r}, version=...), or add it to tls_members",
             )
         caller, provider, version, target = parts.groups()
-        certified = _IDENTITY.fullmatch(request.identity)
-        who = Principal("app", certified[1] if certified else caller)
+        who = self._principal(request.identity, caller)
         method = target.partition("(")[0]
         export = self._exports.get(method.partition(".")[0])
         if export is None or provider != self._app:

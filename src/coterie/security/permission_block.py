@@ -14,6 +14,7 @@ from ..context import Principal
 from ..errors import Outcome, Unavailable
 from ..ports.usage import Usage
 from ..runtime import Block, Runtime
+from ..runtime.config import MIN_AUDIT_S
 from ..telemetry import Counter, Family, gauge
 from .audit import START, AuditEvent, AuditLog, Checkpoint
 from .permissions import Permissions
@@ -26,6 +27,7 @@ _MAX_PENDING = 10_000
 _MAX_DENIALS = 1000
 """How many different denials are recorded in a minute. Further ones are only counted."""
 _LINK_EVENTS = 64
+_TRIM_S = 3600.0
 _OTHERS = ("others", "various", "", "too many different denials to record each")
 
 
@@ -76,6 +78,8 @@ class PermissionBlock(Block):
     async def open(self) -> None:
         self._background.run("writing the audit log", self._keep_syncing)
         self._background.run("counting denials", self._keep_counting)
+        if self.runtime.node:
+            self._background.run("trimming the audit log", self._keep_trimming)
 
     async def prepare(self) -> None:
         """Record a fingerprint of the rules and grants, so that the log shows when they change."""
@@ -102,9 +106,11 @@ class PermissionBlock(Block):
             return
         head = await self.audit.head()
         seen = self._seen = self._seen or head
+        # A backdated link would let its writer pass off the deletion of all earlier ones as trimming.
+        backdated = self.runtime.ports.clock.time() - MIN_AUDIT_S / 2
         while seen != head:
             found = await self.audit.get(seen.number + 1) if seen.number < head.number else None
-            if found is None or found[1].previous != seen.digest:
+            if found is None or found[1].previous != seen.digest or found[1].time < backdated:
                 _log.error("the audit log was tampered with: it does not continue from %s", seen)
                 self._pending.append(self.audit.event("unknown", "tamper", "audit", str(seen), allowed=False))
                 self._tampered, self._seen = True, head
@@ -123,6 +129,11 @@ class PermissionBlock(Block):
             await asyncio.sleep(60)
             if len(self._pending) < _MAX_DENIALS:
                 self._record_repeats()
+
+    async def _keep_trimming(self) -> None:
+        while True:
+            await asyncio.sleep(_TRIM_S)
+            await self.audit.trim(self.runtime.config.audit_s)
 
     def _record_repeats(self) -> None:
         repeats, self._repeats = self._repeats, {}

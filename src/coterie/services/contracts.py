@@ -37,6 +37,7 @@ class Provider(msgspec.Struct, frozen=True):
     app: str
     version: str
     addresses: Sequence[str]
+    identity: str = ""
 
     def __post_init__(self) -> None:
         checked_name("the app that exports a service", self.app)

@@ -136,6 +136,7 @@ class ServiceDeclarations(Declarations):
         app: str = "",
         version: str = "",
         at: str | Sequence[str] = (),
+        identity: str = "",
     ) -> S:
         """Return a client of a service, typed as the service. Its calls run on any node that has the service.
 
@@ -143,11 +144,14 @@ class ServiceDeclarations(Declarations):
         of the parameter called `key`.
 
         For a service that another app exports, give that `app` and the `version` that this code was written
-        for. If the apps share no engine, `at` has the addresses of its nodes, `HOST:PORT`.
+        for. If the apps share no engine, `at` has the addresses of its nodes, `HOST:PORT`. `identity` is a
+        pattern for their certificates; by default `spiffe://OUR-TRUST-DOMAIN/app/APP/node/*`.
         """
         from .contracts import Provider
 
-        provider = Provider(app, version, _as_tuple(at)) if app or version or at else None
+        provider = (
+            Provider(app, version, _as_tuple(at), identity) if app or version or at or identity else None
+        )
         known = (*self.services.values(), *self.clients.values())
         spec = next((spec for spec in known if spec.cls is cls), None) or services.describe(cls)
         if provider is None:

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,7 @@ from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration
 from coterie.node import Node, NodeConfig
 from coterie.ports.wire import Failure
-from coterie.security.exports import ExportBlock, _Guard
+from coterie.security.exports import ExportBlock, _Guard, _identity_of
 from coterie.security.pki.authority import Authority, host_key
 
 PARTNER = Role("partner")
@@ -75,6 +76,14 @@ class Company:
     def config(self, app: str) -> NodeConfig:
         self.authority.issue_files(self.folder / app, app, "one", time.time(), SystemEntropy())
         return NodeConfig(engine="memory:", http="off", certificates=str(self.folder / app), tls_peers="*")
+
+    def named(self, identity: str) -> NodeConfig:
+        """Return the settings of a host with any identity, which itself accepts everybody."""
+        name, now = identity.encode().hex(), time.time()
+        config, key = self.config(name), host_key(self.folder / name, SystemEntropy())
+        chain = self.authority.roots[0].issue(identity, key.public, now - 60, now + 1e6)
+        (self.folder / name / "tls.crt").write_bytes(chain)
+        return replace(config, tls_members="*")
 
     async def serve(self, app: App, config: NodeConfig | None = None) -> Node:
         node = Node(app, config or self.config(app.name))
@@ -128,23 +137,46 @@ async def test_nothing_else_is_reachable(company: Company) -> None:
 
 
 async def test_an_unusual_node_name_does_not_make_a_member(company: Company) -> None:
-    at, config = (await company.serve(billing())).runtime.address, company.config("web")
-    public, now = host_key(company.folder / "web", SystemEntropy()).public, time.time()
-    chain = company.authority.roots[0].issue(
-        "spiffe://coterie/app/web/node/eu/1", public, now - 60, now + 1e6
-    )
-    (company.folder / "web/tls.crt").write_bytes(chain)
-    async with App("web").connect(config=config) as connection:
+    at = (await company.serve(billing())).runtime.address
+    async with App("web").connect(config=company.named("spiffe://coterie/app/web/node/eu/1")) as connection:
         with pytest.raises(Failure, match="export"):
             await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
 
 
+async def test_a_foreign_identity_is_neither_a_member_nor_an_app(company: Company) -> None:
+    provider, web, rogue = billing(), App("web"), App("billing")
+    provider.grant(PARTNER, to=["cert:*"])
+    config = replace(company.config("billing"), tls_members="spiffe://coterie/ops/*")
+    at = (await company.serve(provider, config)).runtime.address
+    client = web.client(Billing, app="billing", version="1.2", at=at, identity="spiffe://coterie/*")
+    for identity in ("spiffe://test/app/billing/node/1", "spiffe://test/app/web/node/1", "urn:printer"):
+        async with web.connect(config=company.named(identity)):
+            assert await client.who() == Principal("cert", identity)
+        async with rogue.connect(config=company.named(identity)) as connection:
+            with pytest.raises(Failure, match="export"):
+                await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
+    async with rogue.connect(config=company.named("spiffe://coterie/ops/console")) as connection:
+        await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
+
+
+async def test_a_node_says_when_its_exports_are_not_isolated(company: Company) -> None:
+    with_key = NodeConfig(engine="memory:", http="off", cluster_key="k" * 16)
+    nodes = [await company.serve(billing(), config) for config in (with_key, None)]
+    assert ["warning" in each.runtime.status()["exports"] for each in nodes] == [True, False]
+    with pytest.raises(InvalidConfiguration, match="cannot be enforced"):
+        replace(with_key, tls="mesh", tls_peers="spiffe://coterie/app/web/node/*")
+
+
 async def test_an_app_cannot_pose_as_the_provider(company: Company) -> None:
-    impostor, web = await company.serve(billing(), company.config("blog")), App("web")
-    client = web.client(Billing, app="billing", version="1.2", at=impostor.runtime.address)
-    async with web.connect(config=company.config("web")):
-        with pytest.raises(CoterieError, match="answers at the address of"):
-            await client.who()
+    for identity in ("spiffe://coterie/app/blog/node/1", "spiffe://test/app/billing/node/1"):
+        at, web = (await company.serve(billing(), company.named(identity))).runtime.address, App("web")
+        client = web.client(Billing, app="billing", version="1.2", at=at)
+        async with web.connect(config=company.config("web")):
+            with pytest.raises(CoterieError, match="answers at the address of"):
+                await client.who()
+        async with App("web").connect(config=company.config("web")) as connection:  # Nor as a former member.
+            with pytest.raises((CoterieError, Failure), match="answers at the address of"):
+                await connection.runtime.channels[at].request("Billing.refund", b"\x90", timeout_s=60)
 
 
 async def test_calls_find_the_nodes_with_their_version(company: Company) -> None:
@@ -178,11 +210,18 @@ def test_mistakes_in_contracts() -> None:
     [
         (test_a_caller_is_its_app_whoever_it_claims_to_be, _Guard._admit, ", principal=who", ""),
         (test_a_caller_is_its_app_whoever_it_claims_to_be, _Guard._for_tenant, "FOR_TENANTS)", "'') or 1"),
-        (test_nothing_else_is_reachable, _Guard._admit, "if certified else", "if False else"),
+        (test_nothing_else_is_reachable, _Guard._principal, "certified[1]", "claimed"),
+        (
+            test_a_foreign_identity_is_neither_a_member_nor_an_app,
+            _Guard._principal,
+            "self._is_member",
+            "bool",
+        ),
         (test_nothing_else_is_reachable, _Guard._admit, "self._permissions.check", ""),
         (test_nothing_else_is_reachable, _Guard._admit, "self._is_member(request.identity)", "True"),
         (test_nothing_else_is_reachable, _Guard.handlers, "self._is_member", "bool"),
-        (test_an_app_cannot_pose_as_the_provider, ExportBlock._expected_at, "address in each", "False"),
+        (test_an_app_cannot_pose_as_the_provider, _identity_of, "{domain[0]}", "spiffe://*/"),
+        (test_an_app_cannot_pose_as_the_provider, ExportBlock.open, "or credentials.members", ""),
     ],
 )
 async def test_a_broken_defence_is_noticed(

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
-from guarded_shop import audited, fails_with_mutant, served
+from guarded_shop import app, audited, fails_with_mutant, served
 
 from coterie import Principal, Unavailable
 from coterie.cli.main import main
-from coterie.errors import CorruptData
+from coterie.errors import CorruptData, NotFound
 from coterie.ports.store import Commit, Put
 from coterie.security import permission_block
-from coterie.security.audit import AuditLog, Checkpoint
+from coterie.security.audit import AuditChain, AuditEvent, AuditLog, Checkpoint
 from coterie.security.permission_block import PermissionBlock
 
 
@@ -54,6 +55,42 @@ async def test_every_way_to_wipe_shows(attack: str, caplog: pytest.LogCaptureFix
             assert "tamper" in [action for _, action, _, _ in await audited(node)]
 
 
+async def write_aged(log: AuditLog, *ages_in_days: float) -> None:
+    for age in ages_in_days:
+        await log.write([AuditEvent(time.time() - age * 86400, "", "ada", "run", str(age))])
+
+
+async def test_nodes_trim_by_age_and_a_day_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ages() -> list[str]:
+        events = [each async for _, link in log.newest_first() for each in link.events]
+        return [each.target for each in events[::-1] if each.who == "ada"]
+
+    async with app.connect(engine := f"sqlite:///{tmp_path}/shop.db") as connection:
+        log = AuditLog(connection.runtime)
+        await write_aged(log, *[500] * 120)
+        expired = await log.head()
+        await write_aged(log, 450, 420, 399, 600, 600)  # Backdated links must not take earlier ones along.
+        kept = await log.head()
+        await log.trim(400 * 86400)
+        assert await ages() == ["500", "450", "420", "399", "600", "600"]
+        monkeypatch.setattr(permission_block, "_TRIM_S", 0.01)
+        async with served(engine=engine):
+            while "450" in await ages():
+                await asyncio.sleep(0.01)
+        await log.trim(400 * 86400)
+        assert await ages() == ["420", "399", "600", "600"]
+        await log.verify([kept])
+        with pytest.raises(NotFound, match="begins with link 122"):
+            await log.verify([expired])
+
+
+async def test_a_backdated_link_raises_the_alarm() -> None:
+    async with served() as (node, _):
+        await audited(node)
+        await write_aged(AuditLog(node.runtime), 29)
+        assert "tamper" in [action for _, action, _, _ in await audited(node)]
+
+
 async def test_concurrent_writers_lose_nothing(tmp_path: Path) -> None:
     async with served(engine=f"sqlite:///{tmp_path}/shop.db") as (node, _):
         log = AuditLog(node.runtime)
@@ -78,10 +115,9 @@ async def test_a_flood_hides_no_audited_call(monkeypatch: pytest.MonkeyPatch) ->
         assert events[-1][3] == 95
 
 
-def test_commands_are_recorded_first_even_from_a_program_without_rules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def coterie(line: str, exit_code: int = 0) -> Any:
+@pytest.fixture
+def coterie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
+    def run(line: str, exit_code: int = 0) -> Any:
         if exit_code:
             with pytest.raises(SystemExit, match=str(exit_code)):
                 main([*line.split(), "--json"])
@@ -89,15 +125,54 @@ def test_commands_are_recorded_first_even_from_a_program_without_rules(
             main([*line.split(), "--json"])
         return json.loads(capsys.readouterr().out or "null")
 
+    monkeypatch.chdir(tmp_path)
+    return run
+
+
+def test_the_ca_records_its_commands_and_no_token(coterie: Any) -> None:
+    Path("plain_shop.py").write_text("from coterie import App\napp = App('shop')")
+    coterie("ca init plain_shop.py --name one")
+    coterie("ca issue plain_shop.py laptop")
+    token = coterie("ca token plain_shop.py --names web-*")
+    assert [(each["id"], each["used"]) for each in coterie("ca tokens plain_shop.py")] == [(token["id"], 0)]
+    coterie(f"ca revoke plain_shop.py {token['token']}")
+    assert coterie("ca tokens plain_shop.py") == []
+    assert [(each["target"], each["detail"]) for each in coterie("audit plain_shop.py")] == [
+        ("coterie ca issue", "name=laptop lifetime_s=86400.0"),
+        ("coterie ca token", f"lifetime_s=3600.0 id={token['id']} names=web-* uses=1"),
+        ("coterie ca revoke", f"id={token['id']}"),
+    ]
+
+
+def test_restoring_an_export_does_not_roll_the_log_back(coterie: Any) -> None:
+    coterie("map put guarded_shop stock tea 7")
+    coterie("data export guarded_shop before.data")
+    coterie("map put guarded_shop stock tea 0")
+    coterie("map put guarded_shop stock tea 1 --data unrelated")
+    for data, commands in (
+        (".coterie", ["put", "export", "put", "import"]),
+        ("empty", ["put", "export", "import"]),
+        ("unrelated", ["put", "import"]),
+    ):
+        coterie(f"data import guarded_shop before.data --replace --data {data}")
+        coterie(f"data compare guarded_shop before.data --data {data}")
+        coterie(f"audit verify guarded_shop --data {data}")
+        assert [
+            each["target"].split()[-1] for each in coterie(f"audit guarded_shop --data {data}")
+        ] == commands
+
+
+def test_commands_are_recorded_first_even_from_a_program_without_rules(
+    coterie: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def refuse(*_: Any) -> None:
         raise Unavailable("the log cannot be written")
 
-    monkeypatch.chdir(tmp_path)
     Path("bare_shop.py").write_text("from coterie import App\napp = App('shop')\napp.map('stock', int)")
     coterie("api-keys create guarded_shop billing --role clerc", 2)
     key = coterie("api-keys create guarded_shop billing --role clerk")["key"]
     with monkeypatch.context() as broken:
-        broken.setattr(AuditLog, "write", refuse)
+        broken.setattr(AuditChain, "write", refuse)
         coterie(f"api-keys revoke guarded_shop {key}", 1)
     assert [each["name"] for each in coterie("api-keys guarded_shop")] == ["billing"]
     coterie(f"api-keys revoke guarded_shop {key}")
@@ -119,7 +194,8 @@ def test_commands_are_recorded_first_even_from_a_program_without_rules(
     [
         ("edit", AuditLog.verify, "found != expected", "False"),
         ("behead", AuditLog.verify, "expected != START", "False"),
-        ("truncate", AuditLog.verify, "if missing", "if False"),
+        ("behead", AuditLog.verify, " - MIN_AUDIT_S", ""),
+        ("truncate", AuditLog.verify, "if missing:", "if False:"),
         ("rebuild", PermissionBlock._witness, "found[1].previous != seen.digest", "False"),
     ],
 )

@@ -53,10 +53,10 @@ class Site:
         self.store = self.issuer.runtime.ports.store
         self.enrollment = enrollment.Enrollment(self.issuer.runtime)
 
-    def token(self, *, uses: int = 1, left_s: float = 600, app: str = "shop") -> JoinToken:
-        return JoinToken.parse(
-            self.authority.token(app, "web-*", uses, time.time() + left_s, ENTROPY).reveal()
-        )
+    async def token(self, *, uses: int = 1, left_s: float = 600, app: str = "shop") -> JoinToken:
+        token = self.authority.token(app, "web-*", uses, time.time() + left_s, ENTROPY)
+        await self.enrollment.register(token.claims)
+        return JoinToken.parse(token.reveal())
 
     async def join(self, token: JoinToken, name: str = "web-1") -> None:
         await self.enrollment.join(token, name, self.directory / name)
@@ -76,7 +76,7 @@ async def warning(node: Node, text: str) -> None:
 
 
 async def test_a_host_may_repeat_its_join_and_no_secret_reaches_the_store(site: Site) -> None:
-    token = site.token()
+    token = await site.token()
     for _ in range(2):
         await site.join(token)
     facts = (await site.node("web-1")).facts().blocks["tls"]
@@ -95,22 +95,22 @@ async def test_a_host_may_repeat_its_join_and_no_secret_reaches_the_store(site: 
 async def test_two_issuers_count_the_uses_of_a_token_together(site: Site) -> None:
     site.issue("second")
     await site.node("second", ca=str(site.directory / "ca"))
-    token = site.token(uses=3)
+    token = await site.token(uses=3)
     results = await asyncio.gather(*(site.join(token, f"web-{n}") for n in range(10)), return_exceptions=True)
     assert sorted(map(str, results)) == ["None"] * 3 + ["the CA refused: the token is used up"] * 7
 
 
 async def test_bad_tokens(site: Site) -> None:
     await site.store.commit(Commit(puts=(Put("shop/ca/request/junk", b"\xc1"),)))
-    good = site.token()
+    good = await site.token()
     await site.enrollment.deny("spiffe://coterie/app/shop/node/web-9")
     for token, name, why in (
-        (site.token(left_s=-5), "web-1", "expired at"),
-        (site.token(app="blog"), "web-1", "for the app 'blog'"),
+        (await site.token(left_s=-5), "web-1", "expired at"),
+        (await site.token(app="blog"), "web-1", "for the app 'blog'"),
         (replace(good, claims=replace(good.claims, names="*")), "db", "not from this CA"),
         (good, "db", "not for 'db'"),
         (good, "web-9", "revoked"),
-        (replace(good, root=Site(site.directory / "other").token().root), "web-1", "not signed by a root"),
+        (replace(good, root=Root.derive("another key").key.public), "web-1", "not signed by a root"),
     ):
         with pytest.raises(PermissionDenied, match=why):
             await site.join(token, name)
@@ -119,6 +119,18 @@ async def test_bad_tokens(site: Site) -> None:
         JoinToken.parse(good.reveal()[:-9])
     with pytest.raises(InvalidArgument, match="letters"):
         await site.join(good, "web-/../db")
+
+
+async def test_a_token_works_only_while_it_is_listed(site: Site) -> None:
+    await site.token(left_s=-8 * DAY)
+    token = await site.token(uses=3)
+    await site.join(token)
+    assert [(each.claims, len(each.hosts)) for each in await site.enrollment.tokens()] == [(token.claims, 1)]
+    await site.enrollment.revoke(token.claims.id)
+    assert not await site.enrollment.tokens()
+    for each in (token, site.authority.token("shop", "*", 1, time.time() + DAY, ENTROPY)):
+        with pytest.raises(PermissionDenied, match="revoked"):
+            await site.join(each, "web-2")
 
 
 async def test_bad_renewals(site: Site) -> None:
@@ -148,7 +160,7 @@ async def test_an_outdated_issuer_is_silent_and_the_status_says_so(
     monkeypatch.setattr(enrollment, "_ANSWER_S", 0.3)
     await site.enrollment.publish(site.authority.roll(time.time(), ENTROPY))
     with pytest.raises(Unavailable, match="no issuer answered"):
-        await site.join(site.token())
+        await site.join(await site.token())
     site.issue("old", 0.9 * DAY)
     node = await site.node("old")
     await warning(node, "renewal failed: no issuer answered")

@@ -14,7 +14,8 @@ from coterie.node import NodeConfig, resolve
 from coterie.runtime.config import OPTIONS
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
-CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificates", "tls", "tls_peers"}
+CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificates", "tls"}
+CLUSTER |= {"tls_members", "tls_peers"}
 TAKES = {
     "run": set(OPTIONS),
     "config": set(OPTIONS),
@@ -66,11 +67,13 @@ def test_the_sample_program_is_right() -> None:
     assert isinstance(names["config"], NodeConfig)
 
 
-@pytest.mark.parametrize("without", [("wire",), ("certificates", "ca", "tls")])  # They exclude each other.
+# These settings exclude each other.
+@pytest.mark.parametrize("without", [("wire",), ("certificates", "ca", "tls", "tls_members", "tls_peers")])
 def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "log": "sqlite:///c.db",
         "wire": "nats://d:4222", "certificates": "c", "ca": "c.ca", "tls": "always", "tls_peers": "*",
+        "tls_members": "m", "audit_s": 1e7,
         "listen": "127.0.0.1:1", "http": "off", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
         "zone": "east", "weight": 2.0, "advertise": "host", "shutdown_delay_s": 1.0,

@@ -201,13 +201,16 @@ def _public(certificate: x509.Certificate) -> bytes:
 
 
 def _describe(certificate: x509.Certificate) -> Certificate:
+    uris: list[str] = []
     names: list[str] = []
     for extension in certificate.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
-            names += extension.value.get_values_for_type(x509.UniformResourceIdentifier)
+            uris += extension.value.get_values_for_type(x509.UniformResourceIdentifier)
             names += extension.value.get_values_for_type(x509.DNSName)
+    name = names[0] if names else _common_name(certificate.subject)
     return Certificate(
-        identity=names[0] if names else _common_name(certificate.subject),
+        # A PKI that restricts URIs may let anybody choose a common name. That must not pass for a SPIFFE ID.
+        identity=uris[0] if uris else f"name:{name}" if "://" in name else name,
         issuer=_common_name(certificate.issuer),
         not_before=certificate.not_valid_before_utc.timestamp(),
         not_after=certificate.not_valid_after_utc.timestamp(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import ssl
@@ -47,12 +48,17 @@ def utc(seconds: float) -> str:
 
 
 class NodeCredentials:
-    """Implements the port `Credentials`. `peers` are shell-style patterns of further identities to accept."""
+    """Implements the port `Credentials`.
+
+    `members` and `peers` are shell-style patterns of identities to accept: of this app, and of others.
+    """
 
     from_key: bool = False
     verify_flags: ClassVar[int] = ssl.VERIFY_X509_PARTIAL_CHAIN
 
-    def __init__(self, identity: str, peers: Sequence[str], clock: Clock) -> None:
+    def __init__(
+        self, identity: str, peers: Sequence[str], clock: Clock, members: Sequence[str] = ()
+    ) -> None:
         self.identity = identity
         self.watchers: dict[Callable[[], None], None] = {}
         self.denied: Collection[str] = ()
@@ -62,7 +68,9 @@ class NodeCredentials:
         """None until TLS is first used."""
         self._clock = clock
         same_app = _NODE.fullmatch(identity)
-        self._peers = (*peers, f"{same_app[1]}*") if same_app else peers
+        own = f"{glob.escape(same_app[1])}*" if same_app else glob.escape(identity)
+        self.members: Sequence[str] = (own, *members)
+        self._accepted = (*self.members, *peers)
 
     def contexts(self) -> Contexts:
         if self.current is None:
@@ -84,10 +92,12 @@ class NodeCredentials:
         name = certificate.identity
         if why := self.out_of_date(certificate):
             raise PermissionDenied(why)
+        if f"issuer:{certificate.issuer}" in self.denied:
+            raise PermissionDenied(f"the issuer {certificate.issuer} was revoked with `coterie ca deny`")
         if name in self.denied:
             raise PermissionDenied(f"{name} was revoked with `coterie ca deny`")
-        if name != self.identity and not any(fnmatchcase(name, pattern) for pattern in self._peers):
-            raise PermissionDenied(f"{name} is not among the tls_peers of {self.identity}")
+        if not name or not any(fnmatchcase(name, pattern) for pattern in self._accepted):
+            raise PermissionDenied(f"{name} is not among the tls_peers or tls_members of {self.identity}")
         expected = self.registered_at(address) if address else ()
         if expected and not any(name == each or fnmatchcase(name, each) for each in expected):
             raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
@@ -161,13 +171,15 @@ class FileCredentials(NodeCredentials):
     roots: bytes
     current: Contexts | None
 
-    def __init__(self, directory: Path, peers: Sequence[str] = (), *, clock: Clock) -> None:
+    def __init__(
+        self, directory: Path, peers: Sequence[str] = (), *, members: Sequence[str] = (), clock: Clock
+    ) -> None:
         from .certificates import parse_pem
 
         self.directory = directory
         with self._explained():
             self.chain, self._key, self.roots = self._read()
-            super().__init__(parse_pem(self.chain).identity, peers, clock)
+            super().__init__(parse_pem(self.chain).identity, peers, clock, members)
             if not self.out_of_date(self.contexts().certificate):  # An expired one may still be renewed.
                 _self_test(self.contexts())
 

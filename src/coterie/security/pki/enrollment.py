@@ -5,7 +5,7 @@ The Store only carries messages: whoever can write to it can neither get a certi
 
     APP/ca/request/ID            a request, under a lease of the host that waits
     APP/ca/answer/ID             its answer, under the same lease
-    APP/ca/token/ID              which keys have used a join token
+    APP/ca/tokens/ID             a join token without its secret, and which keys have used it
     APP/ca/trust/roots           which roots are current; a node that has others renews at once
     APP/ca/trust/denied/IDENTITY
 """
@@ -21,15 +21,16 @@ from pathlib import Path
 
 import msgspec
 
-from ...errors import Conflict, InvalidArgument, LeaseLost, PermissionDenied, Unavailable
+from ...errors import Conflict, InvalidArgument, LeaseLost, NotFound, PermissionDenied, Unavailable
 from ...ports.store import Batch, Check, Commit, Put, version_of
 from ...runtime import Runtime
+from ...runtime.reading import read_all
 from ..audit import AuditLog
 from .authority import Authority, Claims, JoinToken, check_name, host_key, install
 from .certificates import fingerprint, parse_pem, public_keys, signed_by
 from .credentials import FileCredentials, node_identity, utc
 
-__all__ = ["Enrollment", "Trust"]
+__all__ = ["Enrollment", "TokenRecord", "Trust"]
 
 _encode = msgspec.msgpack.encode
 _GRACE_S = 7 * 86400.0
@@ -67,6 +68,14 @@ class _Answer(msgspec.Struct, frozen=True):
 class _Roots(msgspec.Struct, frozen=True):
     changed: float
     fingerprints: list[str]
+
+
+class TokenRecord(msgspec.Struct, frozen=True):
+    """What the Store knows of a join token. Issuers refuse a token without a record."""
+
+    claims: Claims
+    hosts: tuple[str, ...] = ()
+    """A fingerprint of each host that has joined with it."""
 
 
 class Trust:
@@ -141,6 +150,27 @@ class Enrollment:
         return answer
 
     # For operators
+
+    async def register(self, claims: Claims) -> None:
+        """Make a new join token usable, and forget those that expired more than a week ago."""
+        for old in await self.tokens():
+            if old.claims.not_after + _GRACE_S < self._clock.time():
+                await self._store.commit(Commit(deletes=(self._token(old.claims.id),)))
+        await self._store.commit(Commit((Put(self._token(claims.id), _encode(TokenRecord(claims))),)))
+
+    async def tokens(self) -> list[TokenRecord]:
+        """Return the join tokens that have not been revoked, including recently expired ones."""
+        entries = await read_all(self._store, self._token(""))
+        return [msgspec.msgpack.decode(entry.value, type=TokenRecord) for entry in entries]
+
+    async def revoke(self, id_: str) -> None:
+        """Let no more hosts join with a token. Raises `NotFound`."""
+        if await self._store.get(self._token(id_)) is None:
+            raise NotFound(f"there is no join token {id_}", hint="`coterie ca tokens` lists them")
+        await self._store.commit(Commit(deletes=(self._token(id_),)))
+
+    def _token(self, id_: str) -> str:
+        return f"{self._prefix}tokens/{id_}"
 
     async def deny(self, identity: str, *, undo: bool = False) -> None:
         """Have all nodes refuse `identity` and close their connections with it."""
@@ -228,13 +258,16 @@ class Enrollment:
 
     async def _count_use(self, request: _Join) -> Commit:
         """Return what records a use of the token. A host that repeats its request is counted once."""
-        key = f"{self._prefix}token/{request.claims.id}"
+        key = self._token(request.claims.id)
         entry = await self._store.get(key)
-        users = set() if entry is None else msgspec.msgpack.decode(entry.value, type=set[str])
+        if entry is None:
+            raise PermissionDenied("the token was revoked, or was made with another --engine")
+        users = set(msgspec.msgpack.decode(entry.value, type=TokenRecord).hosts)
         users.add(fingerprint(_encode((request.name, request.public))))
         if len(users) > request.claims.uses:
             raise PermissionDenied("the token is used up")
-        return Commit(puts=(Put(key, _encode(sorted(users))),), checks=(Check(key, version_of(entry)),))
+        record = TokenRecord(request.claims, tuple(sorted(users)))
+        return Commit(puts=(Put(key, _encode(record)),), checks=(Check(key, entry.version),))
 
     def _check_renewal(self, authority: Authority, chain: bytes, now: float) -> str:
         """Return the name in a certificate that may be renewed."""
