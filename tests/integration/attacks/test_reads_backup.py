@@ -98,6 +98,7 @@ async def test_the_files_show_keys_but_no_values(clinic: Clinic) -> None:
 async def test_stored_results_are_encrypted_too(clinic: Clinic) -> None:
     app, attempts, done = clinic.app, list[str](), asyncio.Queue[str]()
     app.encrypt_results(clinic.keys)
+    clinic.keys.accept_plaintext = True
 
     @app.transactional
     async def look_up(txn: Transaction) -> str:
