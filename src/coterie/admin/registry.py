@@ -60,7 +60,9 @@ class Endpoint:
             for each in self._parameters()
         ]
         name = self.function.__name__.title().replace("_", "") + "Arguments"
-        return msgspec.defstruct(name, fields, kw_only=True, forbid_unknown_fields=True)
+        return msgspec.defstruct(
+            name, fields, kw_only=True, forbid_unknown_fields=True, rename=lambda each: each.rstrip("_")
+        )
 
     @property
     def result(self) -> Any:
@@ -73,7 +75,7 @@ class Endpoint:
         options, positional = (dashes + fixed).split(), list[str]()
         for each in self._parameters():
             value = arguments[each.name]
-            flag = self.flags.get(each.name, "--" + each.name.replace("_", "-"))
+            flag = self.flags.get(each.name, "--" + each.name.rstrip("_").replace("_", "-"))
             if each.kind is not each.KEYWORD_ONLY:
                 positional += _words(value)
             elif value != each.default:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 import click
 
+from ..admin.services import find_method, methods_of, replies, signature_of
 from ..app import App
-from ..codec import type_name
-from ..errors import InvalidArgument, Outcome, Unavailable, most_similar
+from ..errors import Outcome, Unavailable
 from ..node import NodeConfig
-from ..services import MethodSpec, make_client
+from ..services import MethodSpec
 from .options import (
     Command,
     as_json,
@@ -78,26 +77,8 @@ def command(
         raise told from error
 
 
-def methods_of(app: App) -> dict[str, MethodSpec]:
-    """Return what can be called, by its full name."""
-    specs = {**app.clients, **app.services}
-    return {method.target: method for spec in specs.values() for method in spec.methods.values()}
-
-
-def find_method(app: App, name: str) -> MethodSpec:
-    """Return the method called `name`; raise `InvalidArgument` that names the closest ones."""
-    methods = methods_of(app)
-    if name not in methods:
-        # A service is easily left out; then the method's own name decides.
-        same = [target for target in methods if target.partition(".")[2] == name]
-        near = same[0] if same else most_similar(name, methods)
-        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(methods)) or 'none'}"
-        raise InvalidArgument(f"the app {app.name!r} has no method {name!r}", hint=hint)
-    return methods[name]
-
-
 def _list(app: App, *, as_json: bool) -> None:
-    found = [(name, _signature(spec), spec.doc) for name, spec in sorted(methods_of(app).items())]
+    found = [(name, signature_of(spec), spec.doc) for name, spec in sorted(methods_of(app).items())]
     if as_json:
         facts = [{"method": name, "signature": signature, "doc": doc} for name, signature, doc in found]
         print_json({"app": app.name, "methods": facts})
@@ -108,15 +89,6 @@ def _list(app: App, *, as_json: bool) -> None:
         print_table(("method", ""), rows)
 
 
-def _signature(spec: MethodSpec) -> str:
-    shown = []
-    for parameter in spec.parameters:
-        default = "" if parameter.default is inspect.Parameter.empty else f" = {parameter.default!r}"
-        shown.append(f"{parameter.name}: {type_name(parameter.type)}{default}")
-    stream = "stream of " if spec.streaming else ""
-    return f"({', '.join(shown)}) -> {stream}{type_name(spec.returns)}"
-
-
 def _sample(spec: MethodSpec) -> str:
     names = ", ".join(f'"{parameter.name}": ...' for parameter in spec.parameters)
     return f"{{{names}}}"
@@ -125,17 +97,10 @@ def _sample(spec: MethodSpec) -> str:
 async def _call(
     app: App, config: NodeConfig, target: str, method: MethodSpec, arguments: Any, timeout_s: float | None
 ) -> None:
-    service = {**app.clients, **app.services}[method.service]
-    app.clients.setdefault(service.name, service)
-    values = {parameter.name: getattr(arguments, parameter.name) for parameter in method.parameters}
     async with connected(app, config, timeout_s=timeout_s) as connection:
-        bound = getattr(make_client(service), method.name)
         try:
-            if method.streaming:
-                async for item in bound(**values):
-                    print_line(method.result.encode_json(item))
-            else:
-                print_line(method.result.encode_json(await bound(**values)))
+            async for reply in replies(app, method, arguments):
+                print_line(reply)
         except Unavailable as error:
             if error.outcome is Outcome.NOT_APPLIED and not await connection.status():
                 raise no_node(app, config, target) from error

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
-from collections.abc import AsyncIterator, Collection
+import json
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import click
+import msgspec
 
-from ..errors import InvalidArgument, NotFound, Unavailable
-from ..runtime import Runtime
-from ..topics import Topic
-from ..topics.dead_letters import DeadLetter, DeadLetters
-from ..topics.external import ExternalLog
-from .options import Command, F, Group, as_json, engine_options, epilog, load, target
+from ..admin.text import counted
+from ..admin.topics import Letter, dead_letters, drop_dead_letters, replay_dead_letters
+from .options import Command, F, Group, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, json_line, moment, print_json, print_table, visible
-from .topic_options import counted, find, plain_value, topic_name, with_runtime
+from .topic_options import topic_name
 
 __all__ = ["command"]
 
@@ -36,22 +35,6 @@ def _choosing(function: F) -> F:
     return target(topic_name(ids(group(engine_options(as_json(function))))))
 
 
-async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
-    """Yield the open letters that a command names. An unknown id is an error before the first."""
-    named = []
-    async for letter in letters.open():
-        if group in {"", letter.group}:
-            if not ids:
-                yield letter
-            elif letter.id in ids:
-                named.append(letter)
-    if missing := set(ids) - {letter.id for letter in named}:
-        hint = "`coterie topics dead-letters show` lists the open ones"
-        raise NotFound(f"there is no open dead letter {min(missing)!r}", hint=hint)
-    for letter in named:
-        yield letter
-
-
 @command.command(
     cls=Command,
     epilog=epilog(
@@ -66,17 +49,8 @@ def show(
 ) -> None:
     """List the open dead letters of TOPIC, or show those with an ID in full."""
     app, config, _ = load(target, options)
-    topic = find("topic", name, app.topics)
-
-    async def read(runtime: Runtime) -> tuple[list[dict[str, Any]], bool]:
-        found: list[dict[str, Any]] = []
-        async for letter in _chosen(DeadLetters(runtime, topic), ids, group):
-            if len(found) == limit:
-                return found, True
-            found.append(await _facts(topic, letter))
-        return found, False
-
-    found, more = with_runtime(app, config, read)
+    page = with_runtime(app, config, partial(dead_letters, name=name, ids=ids, group=group, limit=limit))
+    found, more = list(map(_facts, page.dead_letters)), page.more
     if json_:
         print_json({"dead_letters": found, "more": more})
     elif not found:
@@ -93,21 +67,10 @@ def show(
         echo(f"\nOnce the cause is fixed: coterie topics dead-letters replay {target} {name} --all")
 
 
-async def _facts(topic: Topic[Any], letter: DeadLetter) -> dict[str, Any]:
-    record, headers = letter.stored.record, dict(letter.stored.record.headers)
-    try:
-        value = {"value": plain_value(topic, await topic.decoded(record))}
-    except (InvalidArgument, Unavailable):
-        value = {"value_base64": b64encode(record.value).decode()}
-    return {
-        "id": letter.id,
-        "group": letter.group,
-        "time": datetime.fromtimestamp(letter.stored.time, UTC).isoformat(),
-        "attempts": int(headers["attempts"]),
-        "error": headers["error"],
-        "trace": headers["trace"],
-        "key": record.key,
-    } | value
+def _facts(letter: Letter) -> dict[str, Any]:
+    facts = msgspec.structs.asdict(letter) | {"time": datetime.fromtimestamp(letter.time, UTC).isoformat()}
+    value, raw = facts.pop("value"), facts.pop("value_base64")
+    return facts | ({"value_base64": raw} if value is None else {"value": json.loads(value)})
 
 
 def _texts(facts: dict[str, Any]) -> dict[str, str]:
@@ -130,12 +93,12 @@ def _shortened(text: str) -> str:
 @_choosing
 @_all
 @click.option("--external", is_flag=True, help="Allow this on a topic that other programs read, too.")
-def replay(**options: Any) -> None:
+def replay(external: bool, **options: Any) -> None:
     """Deliver dead letters of TOPIC again, each only to the group that gave it up.
 
     The event keeps its id, and goes to the end of its partition. Repeating the command is safe.
     """
-    _resolve("replayed", **options)
+    _resolve("replayed", partial(replay_dead_letters, external=external), **options)
 
 
 @command.command(cls=Command, epilog=epilog("coterie topics dead-letters drop shop:app orders 3:17"))
@@ -143,37 +106,22 @@ def replay(**options: Any) -> None:
 @_all
 def drop(**options: Any) -> None:
     """Close dead letters of TOPIC without handling them. Their data is kept until its retention ends."""
-    _resolve("dropped", **options)
+    _resolve("dropped", drop_dead_letters, **options)
 
 
 def _resolve(
     outcome: str,
+    act: Callable[..., Awaitable[int]],
     target: str,
     name: str,
     ids: tuple[str, ...],
     group: str,
     all_: bool,
     json_: bool,
-    external: bool = True,
     **options: Any,
 ) -> None:
-    if bool(ids) == all_:
-        raise InvalidArgument("say which dead letters you mean", hint="give either their ids or --all")
     app, config, _ = load(target, options)
-    topic = find("topic", name, app.topics)
-
-    async def resolve(runtime: Runtime) -> int:
-        if isinstance(topic.binding().log, ExternalLog) and not external:
-            raise InvalidArgument(
-                f"a replay writes to the external topic {name!r}, so other programs get the events again",
-                hint="add --external if that is fine, or subscribe a handler to its dead_letters",
-            )
-        letters = DeadLetters(runtime, topic)
-        await letters.prune()
-        act = letters.replay if outcome == "replayed" else letters.drop
-        return sum([await act(letter) async for letter in _chosen(letters, ids, group)])
-
-    count = with_runtime(app, config, resolve)
+    count = with_runtime(app, config, lambda runtime: act(runtime, name, ids, group=group, all_=all_))
     if json_:
         print_json({outcome: count})
     else:

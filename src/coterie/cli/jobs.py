@@ -9,12 +9,9 @@ from typing import Any
 import click
 import msgspec
 
-from ..app import App
-from ..coordination import Coordination, Job, Run, RunStatus
-from ..coordination.cron import Cron, Every
-from ..coordination.inspect_jobs import JobState, job_states
-from ..coordination.words import in_words
-from ..errors import NotFound, most_similar
+from ..admin.jobs import JobSummary, TickSummary, find_job, jobs, pause_job, resume_job, run_job
+from ..coordination import RunStatus
+from ..runtime import Runtime
 from .options import (
     Command,
     ListGroup,
@@ -22,9 +19,8 @@ from .options import (
     engine_options,
     epilog,
     load,
-    run_async,
     target,
-    with_coordination,
+    with_runtime,
 )
 from .output import echo, moment, print_json, print_table, span
 
@@ -38,7 +34,6 @@ _COLOURS = {
     RunStatus.MISSED: "yellow",
     RunStatus.SKIPPED: "yellow",
 }
-_NEVER_BEGAN = frozenset({RunStatus.MISSED, RunStatus.SKIPPED})
 _Cell = tuple[str, str] | str
 
 
@@ -75,31 +70,26 @@ def list_(target: str, name: str | None, last: int | None, json_: bool, **option
     store. Times are UTC, by the clocks of the nodes.
     """
     app, config, _ = load(target, options)
-    jobs = list(app.jobs.values()) if name is None else [_find(app, name)]
-
-    async def body(here: Coordination) -> None:
-        states = await job_states(here, jobs)
-        now = here.clock.time()
-        if json_:
-            print_json({"now": round(now, 3), "jobs": [_facts(state, last) for state in states]})
-        elif not states:
-            echo(f"The app {app.name!r} schedules nothing.")
-        elif name is not None:
-            _show_one(states[0], last, now)
-        else:
-            _show_all(states, now)
-            if last is not None:
-                echo("")
-                _show_history(states, last, now)
-
-    run_async(with_coordination(app, config, body))
+    found = with_runtime(app, config, lambda runtime: jobs(runtime, name))
+    latest = [msgspec.structs.replace(job, history=job.history[-(last or 0) :]) for job in found.jobs]
+    if json_:
+        print_json({"now": found.now, "jobs": latest})
+    elif not latest:
+        echo(f"The app {app.name!r} schedules nothing.")
+    elif name is not None:
+        _show_one(latest[0], found.now)
+    else:
+        _show_all(found.jobs, found.now)
+        if last is not None:
+            echo("")
+            _show_history(latest, found.now)
 
 
-def _act(name: str, done: str, help_text: str, act: Callable[[Job], Awaitable[None]]) -> None:
-    """Add the command `name`, which does `act` to a schedule."""
+def _act(name: str, act: Callable[[Runtime, str], Awaitable[None]], done: str, **facts: bool) -> None:
+    """Add the command `name`, which does `act` to a job."""
 
     @command.command(
-        name, cls=Command, help=help_text, epilog=epilog(f"coterie jobs {name} shop:app close_the_day")
+        name, cls=Command, help=act.__doc__, epilog=epilog(f"coterie jobs {name} shop:app close_the_day")
     )
     @target
     @click.argument("name")
@@ -107,30 +97,16 @@ def _act(name: str, done: str, help_text: str, act: Callable[[Job], Awaitable[No
     @as_json
     def _command(target: str, name: str, json_: bool, **options: Any) -> None:
         app, config, _ = load(target, options)
-        job = _find(app, name)
-
-        async def body(_: Coordination) -> None:
-            await act(job)
-            if json_:
-                print_json({"job": name, "paused": act is Job.pause})
-            else:
-                echo(f"{name} {done}")
-
-        run_async(with_coordination(app, config, body))
+        with_runtime(app, config, lambda runtime: act(runtime, name))
+        if json_:
+            print_json({"job": name, **facts})
+        else:
+            echo(f"{name} {done}")
 
 
-_act(
-    "pause",
-    "is paused",
-    "Begin no further tick of NAME, on any node, until `coterie jobs resume`. Runs under way go on.",
-    Job.pause,
-)
-_act(
-    "resume",
-    "goes on with its next tick",
-    "Let NAME go on with its next tick. Those that were due meanwhile are over: see `coterie jobs backfill`.",
-    Job.resume,
-)
+_act("pause", pause_job, "is paused", paused=True)
+_act("resume", resume_job, "continues with its next tick", paused=False)
+_act("run", run_job, "runs as soon as a node picks it up", requested=True)
 
 
 @command.command(
@@ -150,149 +126,86 @@ def backfill(target: str, name: str, since: datetime, until: datetime, json_: bo
     Runs that ended more than a week ago are forgotten, so they start again.
     """
     app, config, _ = load(target, options)
-    job = _find(app, name)
-
-    async def body(_: Coordination) -> None:
-        ticks = await job.backfill(since.replace(tzinfo=UTC), until.replace(tzinfo=UTC))
-        if json_:
-            print_json({"job": name, "ticks": ticks})
-        else:
-            echo(f"{name} has a run for each of these {ticks} ticks")
-
-    run_async(with_coordination(app, config, body))
+    times = since.replace(tzinfo=UTC), until.replace(tzinfo=UTC)
+    ticks = with_runtime(app, config, lambda runtime: find_job(runtime, name).backfill(*times))
+    if json_:
+        print_json({"job": name, "ticks": ticks})
+    else:
+        echo(f"{name} has a run for each of these {ticks} ticks")
 
 
-def _find(app: App, name: str) -> Job:
-    if name in app.jobs:
-        return app.jobs[name]
-    near = most_similar(name, app.jobs)
-    hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
-    if near:
-        hint = f"did you mean {near}?"
-    elif app.jobs:
-        hint = f"there are: {', '.join(sorted(app.jobs))}"
-    raise NotFound(f"the app {app.name!r} schedules nothing called {name!r}", hint=hint)
-
-
-def _show_all(states: list[JobState], now: float) -> None:
+def _show_all(found: list[JobSummary], now: float) -> None:
     rows: list[tuple[_Cell, ...]] = []
-    for state in states:
-        ended = [run for run in state.history if run.ended]
-        last = ended[-1] if ended else None
-        rows.append(
-            (
-                state.job.name,
-                in_words(state.job.schedule),
-                _next(state, now),
-                "; ".join(_runner(state, run, now) for run in state.running) or "nobody",
-                "never" if last is None else moment(last.started),
-                "" if last is None else _took(last, now),
-                "" if last is None else last.node,
-                "" if last is None else _outcome(state, last),
-                ", ".join(f"{count} {status}" for status, count in state.counts.items()),
-            )
-        )
+    for job in found:
+        last: tuple[_Cell, ...] = ("never", "", "", "")
+        for run in job.history:
+            if run.took_s is not None:
+                last = (moment(run.started or 0), span(run.took_s), run.node or "", _outcome(run))
+        running = "; ".join(_runner(run, now) for run in job.running) or "nobody"
+        kept = ", ".join(f"{count} {status}" for status, count in job.ticks.items())
+        rows.append((job.name, job.schedule.words, _next(job, now), running, *last, kept))
     columns = ("job", "schedule", "next", "runs now", "last run", "took", "node", "outcome", "ticks kept")
     print_table(columns, rows)
 
 
-def _show_one(state: JobState, last: int | None, now: float) -> None:
-    policy = state.job.policy
-    schedule = state.job.schedule
-    expression = f"  ({schedule.expression})" if isinstance(schedule, Cron) else ""
-    echo(f"{state.job.name}: {in_words(schedule)}{expression}")
+def _show_one(job: JobSummary, now: float) -> None:
+    policy = job.policy
+    expression = f"  ({job.schedule.cron})" if job.schedule.cron else ""
+    echo(f"{job.name}: {job.schedule.words}{expression}")
     echo(
         f"missed: {policy.missed}, overlap: {policy.overlap}, crashed: {policy.crashed}, "
         f"grace: {policy.grace_s:g} s"
     )
-    echo(f"next: {_next(state, now)}")
-    for run in state.running:
-        echo(f"runs now: {_runner(state, run, now)}")
-    if not state.history:
-        echo("No tick was due yet." if state.record else "No node of the app has run yet.")
+    echo(f"next: {_next(job, now)}")
+    for run in job.running:
+        echo(f"runs now: {_runner(run, now)}")
+    if not job.history:
+        echo("No tick was due yet." if job.scheduled else "No node of the app has run yet.")
         return
     echo("")
-    _show_history([state], last, now)
+    _show_history([job], now)
 
 
-def _show_history(states: list[JobState], last: int | None, now: float) -> None:
+def _show_history(found: list[JobSummary], now: float) -> None:
     rows = [
         (
-            state.job.name,
+            job.name,
             moment(run.tick),
-            "" if run.status in _NEVER_BEGAN else moment(run.started),
+            "" if run.started is None else moment(run.started),
             _took(run, now),
-            run.node,
-            "" if run.status in _NEVER_BEGAN else str(run.attempt),
-            "" if run.status in _NEVER_BEGAN else str(run.tries),
-            _outcome(state, run),
-            run.error,
+            run.node or "",
+            "" if run.started is None else str(run.attempt),
+            "" if run.started is None else str(run.tries),
+            _outcome(run),
+            run.error or "",
         )
-        for state in states
-        for run in state.history[-(last or 0) :]
+        for job in found
+        for run in job.history
     ]
     print_table(("job", "tick", "started", "took", "node", "attempt", "tries", "outcome", "error"), rows)
 
 
-def _facts(state: JobState, last: int | None) -> dict[str, Any]:
-    schedule = state.job.schedule
-    spec: dict[str, Any] = {"words": in_words(schedule)}
-    if isinstance(schedule, Every):
-        spec["every_s"] = schedule.seconds
-    elif isinstance(schedule, Cron):
-        spec |= {"cron": schedule.expression, "tz": schedule.zone}
-    return {
-        "name": state.job.name,
-        "schedule": spec,
-        "policy": msgspec.to_builtins(state.job.policy),
-        "next": None if state.paused else state.next_tick,
-        "paused": state.paused,
-        "running": [_run_facts(state, run) for run in state.running],
-        "ticks": state.counts,
-        "history": [_run_facts(state, run) for run in state.history[-(last or 0) :]],
-    }
-
-
-def _run_facts(state: JobState, run: Run) -> dict[str, Any]:
-    return {
-        "tick": run.tick,
-        "outcome": run.status.value,
-        "node": run.node or None,
-        "node_gone": state.orphaned(run),
-        "started": None if run.status in _NEVER_BEGAN else run.started,
-        "took_s": round(run.ended - run.started, 6) if run.ended else None,
-        "attempt": run.attempt,
-        "tries": run.tries,
-        "ticks": run.count,
-        "error": run.error or None,
-    }
-
-
-def _next(state: JobState, now: float) -> str:
-    if state.paused:
+def _next(job: JobSummary, now: float) -> str:
+    if job.next is None:
         return "paused"
-    away_s = state.next_tick - now
-    if away_s >= 0:
-        return f"{moment(state.next_tick)} (in {span(away_s)})"
-    return f"{moment(state.next_tick)} ({span(-away_s)} late)"
+    away = f"in {span(job.next - now)}" if job.next >= now else f"{span(now - job.next)} late"
+    return f"{moment(job.next)} ({away})"
 
 
-def _runner(state: JobState, run: Run, now: float) -> str:
-    if state.orphaned(run):
-        return f"{run.node}, which is gone"
-    return f"{run.node} for {span(now - run.started)}"
+def _runner(run: TickSummary, now: float) -> str:
+    return f"{run.node}, which is gone" if run.node_gone else f"{run.node} for {_took(run, now)}"
 
 
-def _outcome(state: JobState, run: Run) -> _Cell:
-    text = run.status.value
-    if run.count > 1:
-        text += f" ({run.count} ticks)"
-    if state.orphaned(run):
+def _outcome(run: TickSummary) -> _Cell:
+    text = run.outcome.value
+    if run.ticks > 1:
+        text += f" ({run.ticks} ticks)"
+    if run.node_gone:
         text += " (its node is gone)"
-    return text, _COLOURS[run.status]
+    return text, _COLOURS[run.outcome]
 
 
-def _took(run: Run, now: float) -> str:
-    if run.status is RunStatus.RUNNING:
-        return span(now - run.started)
-    return span(run.ended - run.started) if run.ended else ""
+def _took(run: TickSummary, now: float) -> str:
+    if run.started is None:
+        return ""
+    return span(now - run.started if run.took_s is None else run.took_s)

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from ..coordination import Coordination
-from ..coordination.inspect_locks import KINDS, Deadlock, Queue, deadlocks, force_release, scan_queues
+from ..admin.locks import Locks, locks, release_lock
+from ..coordination.inspect_locks import KINDS
 from ..errors import InvalidArgument
 from .options import (
     Command,
@@ -17,10 +17,8 @@ from .options import (
     engine_options,
     epilog,
     load,
-    note_if_empty,
-    run_async,
     target,
-    with_coordination,
+    with_runtime,
 )
 from .output import echo, print_json, print_table
 
@@ -49,73 +47,32 @@ def list_(target: str, json_: bool, **options: Any) -> None:
     Tasks that wait for each other forever are named below; then the exit code is 1.
     """
     app, config, _ = load(target, options)
-    stuck: list[Deadlock] = []
-
-    async def body(here: Coordination) -> None:
-        queues = await scan_queues(here.store, here.app)
-        stuck.extend(deadlocks(queues))
-        if not queues:
-            await note_if_empty(here.store, app, config)
-        now = here.clock.time()
-        if json_:
-            print_json(_facts(queues, stuck, now))
-        else:
-            _show(queues, stuck, now)
-
-    run_async(with_coordination(app, config, body))
-    if stuck:
+    found = with_runtime(app, config, locks, empty=lambda found: not found.locks)
+    if json_:
+        print_json(found)
+    else:
+        _show(found)
+    if found.deadlocks:
         sys.exit(1)
 
 
-def _facts(queues: list[Queue], stuck: list[Deadlock], now: float) -> dict[str, Any]:
-    locks = []
-    for queue in queues:
-        holders = {each.id for each in queue.holders}
-        rows = [
-            {
-                "node": each.request.node,
-                "task": each.request.task,
-                "token": each.version,
-                "mode": each.request.mode.value,
-                "age_s": round(max(0.0, now - each.request.since), 3),
-                "waits_for": [other.version for other in queue.ahead(each)],
-            }
-            for each in queue.requests
-        ]
-        held = [row for row, each in zip(rows, queue.requests, strict=True) if each.id in holders]
-        waiting = [row for row, each in zip(rows, queue.requests, strict=True) if each.id not in holders]
-        locks.append({"kind": queue.kind, "name": queue.name, "holders": held, "waiters": waiting})
-    return {"locks": locks, "deadlocks": [str(each) for each in stuck]}
-
-
-def _show(queues: list[Queue], stuck: list[Deadlock], now: float) -> None:
-    if not queues:
+def _show(found: Locks) -> None:
+    if not found.locks:
         echo("Nothing is held.")
         return
     rows: list[tuple[tuple[str, str] | str, ...]] = []
-    for queue in queues:
-        holders = {each.id for each in queue.holders}
-        for each in queue.requests:
-            holds = each.id in holders
-            ahead = queue.ahead(each)
-            nearest = [other for other in ahead if other.id in holders] or ahead
-            state = ("holds", "green") if holds else ("waits", "yellow")
-            rows.append(
-                (
-                    queue.kind,
-                    queue.name,
-                    state,
-                    str(each.version),
-                    each.request.node,
-                    each.request.task,
-                    _age(now - each.request.since),
-                    "; ".join(map(str, nearest)),
-                )
-            )
+    for lock in found.locks:
+        claims = [*lock.holders, *lock.waiters]
+        for each in claims:
+            ahead = [other for other in claims if other.token in each.waits_for]
+            nearest = [other for other in ahead if other in lock.holders] or ahead
+            state = ("holds", "green") if each in lock.holders else ("waits", "yellow")
+            who = (str(each.token), each.node, each.task)
+            rows.append((lock.kind, lock.name, state, *who, _age(each.age_s), "; ".join(map(str, nearest))))
     print_table(("kind", "name", "", "token", "node", "task", "since", "waits for"), rows)
-    for deadlock in stuck:
-        echo(click.style("deadlock: ", fg="red", bold=True) + str(deadlock))
-    if stuck:
+    for deadlock in found.deadlocks:
+        echo(click.style("deadlock: ", fg="red", bold=True) + deadlock)
+    if found.deadlocks:
         echo("They end when a wait's time is over; or end one: coterie locks release TARGET NAME --force")
 
 
@@ -151,26 +108,15 @@ def release(
             f"whoever holds the {kind} {name!r} may be at work, and two at once is what it is there against",
             hint="a dead node's locks are free when its lease is over; if you are sure, add --force",
         )
-
-    async def body(here: Coordination) -> None:
-        taken = await force_release(here.store, here.app, kind, name, token)
-        if json_:
-            print_json(
-                {
-                    "released": [
-                        {"node": each.request.node, "task": each.request.task, "token": each.version}
-                        for each in taken
-                    ]
-                }
-            )
-            return
-        for each in taken:
-            echo(f"The {kind} {name!r} was taken from {each} (token {each.version}).")
-        echo(
-            click.style("warning: ", fg="yellow", bold=True)
-            + "it hears of that within a third of its lease, and may be at work until then. What it writes "
-            "with fence=lease is refused from now on; nothing else is.",
-            err=True,
-        )
-
-    run_async(with_coordination(app, config, body))
+    taken = with_runtime(app, config, lambda runtime: release_lock(runtime, name, kind=kind, token=token))
+    if json_:
+        print_json({"released": taken})
+        return
+    for each in taken:
+        echo(f"The {kind} {name!r} was taken from {each} (token {each.token}).")
+    echo(
+        click.style("warning: ", fg="yellow", bold=True)
+        + "it hears of that within a third of its lease, and may be at work until then. What it writes "
+        "with fence=lease is refused from now on; nothing else is.",
+        err=True,
+    )

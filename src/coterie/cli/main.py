@@ -55,6 +55,8 @@ _COMMANDS = {
     "login": ("login", "Print a link that logs a browser in."),
     "audit": ("audit", "Show and verify the audit log."),
     "config": ("config", "Show each setting and where it came from."),
+    "chaos": ("chaos", "Kill, pause or partition nodes of `coterie up --chaos`."),
+    "breakers": ("breakers", "Show the circuit breakers that are open."),
     "policies": ("policies", "Show under which policy each method is called."),
 }
 

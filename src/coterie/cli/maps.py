@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+import json
+import sys
 from typing import Any
 
 import click
 
-from ..app import App
-from ..errors import InvalidArgument, NotFound, most_similar
-from ..node import NodeConfig
-from ..state import StrongMap
+from ..admin.maps import delete_entry, find_map, maps, put_entry, scan_map
+from ..errors import NotFound
+from ..runtime import Runtime
 from .options import (
     Command,
     Group,
     as_json,
-    connected,
     engine_options,
     epilog,
     load,
-    note_if_empty,
     read_json,
-    run_async,
     target,
     tenant,
+    with_runtime,
 )
 from .output import print_json, print_table
 
@@ -38,43 +36,19 @@ def command() -> None:
     """
 
 
-def _with_map(
-    target: str,
-    name: str,
-    options: dict[str, Any],
-    body: Callable[[StrongMap[Any]], Coroutine[Any, Any, bool]],
-) -> bool:
-    """Run `body` with the map, and return what it does: whether there was something."""
+@command.command("list", cls=Command, epilog=epilog("coterie map list examples/shop.py"))
+@target
+@engine_options
+@as_json
+def list_(target: str, json_: bool, **options: Any) -> None:
+    """List the maps that TARGET declares."""
     app, config, _ = load(target, options)
-    return run_async(_connected(app, config, find_map(app, name), body))
-
-
-async def _connected(
-    app: App,
-    config: NodeConfig,
-    found: StrongMap[Any],
-    body: Callable[[StrongMap[Any]], Coroutine[Any, Any, bool]],
-) -> bool:
-    async with connected(app, config) as connection:
-        there = await body(found)
-        if not there:
-            await note_if_empty(connection.runtime.ports.store, app, config)
-        return there
-
-
-def find_map(app: App, name: str) -> StrongMap[Any]:
-    """Return the map called `name`; raise `InvalidArgument` that names the closest one."""
-    if name not in app.maps:
-        near = most_similar(name, app.maps)
-        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(app.maps)) or 'none'}"
-        raise InvalidArgument(f"the app {app.name!r} has no map {name!r}", hint=hint)
-    return app.maps[name]
-
-
-def _plain(found: StrongMap[Any], value: Any) -> Any:
-    import json
-
-    return json.loads(found.codec.encode_json(value))
+    found = with_runtime(app, config, maps)
+    if json_:
+        print_json({"maps": found})
+    else:
+        rows = [(each.name, each.type, "yes" * each.encrypted, "yes" * each.per_tenant) for each in found]
+        print_table(("map", "type", "encrypted", "per tenant"), rows)
 
 
 @command.command("get", cls=Command, epilog=epilog("coterie map get examples/shop.py stock tea"))
@@ -86,16 +60,14 @@ def _plain(found: StrongMap[Any], value: Any) -> Any:
 @as_json
 def get(target: str, name: str, key: str, json_: bool, **options: Any) -> None:
     """Print the value of KEY in the map NAME; exit with 1 if it is absent."""
-
-    async def body(found: StrongMap[Any]) -> bool:
-        item = await found.get_item(key)
-        if item is not None:
-            value = _plain(found, item.value)
-            print_json({"key": key, "value": value, "version": item.version} if json_ else value)
-        return item is not None
-
-    if not _with_map(target, name, options, body):
+    app, config, _ = load(target, options)
+    item = with_runtime(
+        app, config, lambda runtime: find_map(runtime, name).get_item(key), empty=lambda item: item is None
+    )
+    if item is None:
         raise NotFound(f"{name}[{key!r}] is absent")
+    value = json.loads(app.maps[name].codec.encode_json(item.value))
+    print_json({"key": key, "value": value, "version": item.version} if json_ else value)
 
 
 @command.command(
@@ -122,19 +94,9 @@ def put(
 ) -> None:
     """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version."""
     app, config, _ = load(target, options)
-    found = find_map(app, name)
     text = read_json(value, "VALUE", """text takes quotes of its own: '"like this"'""")
-    try:
-        new = found.codec.decode_json(text)
-    except InvalidArgument as error:
-        raise InvalidArgument(f"{name}: {error.message}") from error
-
-    async def body(found: StrongMap[Any]) -> bool:
-        version = await found.put(key, new, expect=expect)
-        print_json({"key": key, "version": version} if json_ else version)
-        return True
-
-    run_async(_connected(app, config, found, body))
+    version = with_runtime(app, config, lambda runtime: put_entry(runtime, name, key, text, expect=expect))
+    print_json({"key": key, "version": version} if json_ else version)
 
 
 @command.command("delete", cls=Command, epilog=epilog("coterie map delete examples/shop.py stock tea"))
@@ -147,14 +109,10 @@ def put(
 @as_json
 def delete(target: str, name: str, key: str, expect: int | None, json_: bool, **options: Any) -> None:
     """Remove KEY from the map NAME, if it is there."""
-
-    async def body(found: StrongMap[Any]) -> bool:
-        await found.delete(key, expect=expect)
-        if json_:
-            print_json({"key": key, "absent": True})
-        return True
-
-    _with_map(target, name, options, body)
+    app, config, _ = load(target, options)
+    with_runtime(app, config, lambda runtime: delete_entry(runtime, name, key, expect=expect))
+    if json_:
+        print_json({"key": key, "absent": True})
 
 
 @command.command(
@@ -174,19 +132,22 @@ def delete(target: str, name: str, key: str, expect: int | None, json_: bool, **
 @as_json
 def scan(target: str, name: str, prefix: str, limit: int | None, json_: bool, **options: Any) -> None:
     """List the entries of the map NAME in the order of their keys; with --json one object a line."""
+    app, config, _ = load(target, options)
+    rows: list[tuple[str, ...]] = []
 
-    async def body(found: StrongMap[Any]) -> bool:
-        rows = []
-        there = False
-        async for item in found.scan(prefix, limit=limit):
-            there = True
-            value = _plain(found, item.value)
-            if json_:
-                print_json({"key": item.key, "value": value, "version": item.version})
-            else:
-                rows.append((item.key, found.codec.encode_json(item.value).decode(), str(item.version)))
-        if not json_:
-            print_table(("key", "value", "version"), rows)
-        return there
+    async def read(runtime: Runtime) -> str:
+        last, left, more = "", limit or sys.maxsize, True
+        while more and left:
+            page = await scan_map(runtime, name, prefix=prefix, after=last, limit=min(left, 500))
+            left, more = left - len(page.entries), page.more
+            for each in page.entries:
+                last, value = each.key, str(each.value)
+                if json_:
+                    print_json({"key": each.key, "value": json.loads(value), "version": each.version})
+                else:
+                    rows.append((each.key, value, str(each.version)))
+        return last
 
-    _with_map(target, name, options, body)
+    with_runtime(app, config, read, empty=lambda last: not last)
+    if not json_:
+        print_table(("key", "value", "version"), rows)

@@ -14,8 +14,6 @@ from typing import Any, TypeVar
 import click
 
 from ..app import App, load_app
-from ..context import current
-from ..coordination import Coordination
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..node import Connection, NodeConfig, connect
 from ..ports import Store, mask_url
@@ -48,7 +46,6 @@ __all__ = [
     "seconds",
     "target",
     "tenant",
-    "with_coordination",
     "with_runtime",
 ]
 
@@ -73,6 +70,8 @@ _AUDITED_PARAMETERS = (
     "ids",
     "group",
     "roles",
+    "number",
+    "node",
     "tenant",
     "lifetime_s",
     "file",
@@ -178,7 +177,7 @@ class Group(click.Group):
         return super().resolve_command(ctx, args)
 
 
-class ListGroup(click.Group):
+class ListGroup(click.Group, Command):
     """A group whose command `list` may be left out: `coterie locks TARGET`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -322,23 +321,26 @@ async def audit_command(store: Store, app: str, *, create: bool = False) -> None
     await log.append("run", context.command_path, detail, who=f"operator:{user}@{os.uname().nodename}")
 
 
-def with_runtime(app: App, config: NodeConfig, body: Callable[[Runtime], Awaitable[T]]) -> T:
-    """Connect to the app's engine and return the result of `body`. No node has to run."""
+def with_runtime(
+    app: App,
+    config: NodeConfig,
+    body: Callable[[Runtime], Awaitable[T]],
+    *,
+    empty: Callable[[T], bool] | None = None,
+) -> T:
+    """Connect to the app's engine and return the result of `body`. No node has to run.
+
+    If the result is `empty` and so is the engine, a note says where the command has looked.
+    """
 
     async def run() -> T:
         async with connected(app, config) as connection:
-            return await body(connection.runtime)
+            result = await body(connection.runtime)
+            if empty is not None and empty(result):
+                await note_if_empty(connection.runtime.ports.store, app, config)
+            return result
 
     return run_async(run())
-
-
-async def with_coordination(
-    app: App, config: NodeConfig, body: Callable[[Coordination], Awaitable[None]]
-) -> None:
-    """Run `body` with what the Store says of the app's locks and schedules; no node need be there."""
-    async with connected(app, config):
-        here: Coordination = current().bindings[Coordination]
-        await body(here)
 
 
 def run_async(main: Coroutine[Any, Any, T]) -> T:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from ..admin.text import moment, span
 from ..errors import CoterieError, InvalidArgument, RemoteError
@@ -79,7 +80,11 @@ def _visible_lines(text: str) -> str:
 
 def json_line(value: Any) -> str:
     """Return `value` as one line of JSON, with escapes if standard output is not in UTF-8."""
-    return json.dumps(value, ensure_ascii=not prints_unicode(), default=str)
+    return json.dumps(value, ensure_ascii=not prints_unicode(), default=_plain)
+
+
+def _plain(value: object) -> object:
+    return msgspec.to_builtins(value) if isinstance(value, msgspec.Struct) else str(value)
 
 
 def prints_unicode() -> bool:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
+import json
 from collections.abc import Iterator
-from contextlib import aclosing
 from typing import Any
 
 import click
 import msgspec
 
+from ..admin.registry import find
+from ..admin.text import counted
+from ..admin.topics import MAX_COUNTED, TopicSummary, topics
+from ..admin.values import json_of
 from ..errors import InvalidArgument
 from ..runtime import Runtime
 from ..topics import Event, Topic
-from ..topics.dead_letters import DeadLetters
-from ..topics.facts import GroupFacts, PartitionFacts, TopicFacts, facts_of, with_rates
+from ..topics.facts import GroupFacts, PartitionFacts
 from ..topics.positions import parse_start
 from ..topics.reading import Gap
 from ..topics.rewinding import Rewind, plan_rewind, rewind
@@ -26,13 +28,13 @@ from .options import (
     engine_options,
     epilog,
     load,
-    note_if_empty,
     read_json,
     target,
     tenant,
+    with_runtime,
 )
 from .output import echo, json_line, moment, print_json, print_table, span, visible
-from .topic_options import confirm, counted, find, plain_value, topic_name, with_runtime
+from .topic_options import confirm, topic_name
 
 __all__ = ["command"]
 
@@ -40,8 +42,6 @@ Cell = tuple[str, str] | str
 
 _FROM = "earliest, latest, an offset, an age such as 10m, or a time (in UTC unless it has a zone)."
 _NOBODY = ("none", "yellow")
-_MAX_COUNTED = 10_000
-"""Dead letters have to be read to be counted."""
 
 
 @click.group("topics", cls=ListGroup, invoke_without_command=False)
@@ -78,44 +78,28 @@ command.add_command(dead_letters.command)
 def list_(target: str, name: str, interval: int, json_: bool, **options: Any) -> None:
     """Show each group's lag, its rate, and the age of its oldest unhandled event."""
     app, config, _ = load(target, options)
-    topics = [find("topic", name, app.topics)] if name else list(app.topics.values())
-
-    async def measure(runtime: Runtime) -> list[tuple[TopicFacts, int]]:
-        found = await asyncio.gather(*(_measure(runtime, topic, interval) for topic in topics))
-        if not json_ and not any(facts.events for facts, _ in found):
-            await note_if_empty(runtime.ports.store, app, config)
-        return found
-
-    found = with_runtime(app, config, measure) if topics else []
+    found = with_runtime(
+        app,
+        config,
+        lambda runtime: topics(runtime, name, interval=interval),
+        empty=lambda found: bool(found) and not json_ and not any(each.events for each in found),
+    )
     if json_:
-        print_json({"topics": [msgspec.to_builtins(facts) | {"dead_letters": dead} for facts, dead in found]})
+        print_json({"topics": found})
     elif not found:
         echo(f"The app {app.name!r} declares no topics.")
     else:
         columns = ("topic", "events", "published/s", "dead", "group", "lag", "oldest", "handled/s", "nodes")
-        print_table(columns, [row for each in found for row in _rows(*each)])
-        if name and (groups := found[0][0].groups):
+        print_table(columns, [row for each in found for row in _rows(each)])
+        if name and (groups := found[0].groups):
             echo("")
             rows = [_partition_row(group, each) for group in groups for each in group.partitions]
             print_table(("group", "partition", "offset", "end", "lag", "oldest", "node"), rows)
 
 
-async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> tuple[TopicFacts, int]:
-    """Return the facts of a topic, and how many open dead letters it has."""
-    dead, clock = 0, runtime.ports.clock
-    async with aclosing(DeadLetters(runtime, topic).open()) as letters:
-        while dead < _MAX_COUNTED and await anext(letters, None) is not None:
-            dead += 1
-    facts, began = await facts_of(runtime, topic), clock.monotonic()
-    if interval_s:
-        await asyncio.sleep(interval_s)
-        later = await facts_of(runtime, topic)
-        facts = await with_rates(topic.binding(), facts, later, clock.monotonic() - began)
-    return facts, dead
-
-
-def _rows(facts: TopicFacts, dead: int) -> Iterator[tuple[Cell, ...]]:
-    letters = (f"{dead:,}{'+' if dead == _MAX_COUNTED else ''}", "red") if dead else "0"
+def _rows(facts: TopicSummary) -> Iterator[tuple[Cell, ...]]:
+    dead = facts.dead_letters
+    letters = (f"{dead:,}{'+' if dead == MAX_COUNTED else ''}", "red") if dead else "0"
     topic: tuple[Cell, ...] = (facts.topic, f"{facts.events:,}", _rate(facts.published_per_s), letters)
     if not facts.groups:
         yield *topic, "-", "", "", "", ""
@@ -213,7 +197,7 @@ def tail(
 
 
 def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
-    value = plain_value(topic, event.value)
+    value = json.loads(json_of(topic.codec, event.value))
     if json_:
         facts = {field: getattr(event, field) for field in ("key", "id", "partition", "offset")}
         print_json({"value": value, **facts, "time": event.time.isoformat(), "headers": dict(event.headers)})

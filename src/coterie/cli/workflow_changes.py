@@ -2,132 +2,41 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from typing import Any
 
 import click
 
+from ..admin.text import counted
+from ..admin.workflow_changes import (
+    CANCEL,
+    RESUME,
+    RETRY,
+    TERMINATE,
+    Change,
+    Changed,
+    change_runs,
+    forking,
+    selection,
+    signalling,
+)
 from ..app import App
-from ..errors import Conflict, CoterieError, InvalidArgument, NotFound, Overloaded, most_similar
+from ..errors import InvalidArgument
 from ..node import NodeConfig
-from ..workflows import Head, Runs, Status
-from ..workflows.history import Filter, find_runs, fork, runs_in_pages, terminate
+from ..workflows.history import Filter, find_runs
 from .options import Command, as_json, engine_options, epilog, load, read_json, target
-from .output import echo, error_facts, print_json, visible
-from .workflow_options import filter_of, filter_options, with_runs
+from .output import echo, print_json, visible
+from .workflow_options import filter_options, with_runs
 
 __all__ = ["commands"]
 
-_AT_ONCE = 50
 _LOOK_AHEAD = 1000
 """How many runs are counted before somebody is asked."""
 _NAMED = 20
 """How many runs are named in text. JSON has all."""
 _TELL_S = 5.0
-_OPEN = Filter().statuses
-_REFUSALS = (Conflict, InvalidArgument, NotFound, Overloaded)
-"""The errors that are about one run, and not about all."""
-
-
-@dataclass(frozen=True)
-class _Change:
-    """What a command does to each run."""
-
-    verb: str
-    """What it does, for the question before it."""
-    done: str
-    """What is said of a run after it."""
-    statuses: tuple[Status, ...]
-    """Where a filter looks by default."""
-    may: Callable[[Head], bool]
-    """Whether a run that a filter finds is one to change."""
-    act: Callable[[Runs, str], Awaitable[str]]
-    """Changes a run; returns the name of the run to tell of, or nothing if that was left as it is."""
-
-
-@dataclass
-class _Outcome:
-    changed: list[str] = field(default_factory=list)
-    left: list[str] = field(default_factory=list)
-    refused: dict[str, CoterieError] = field(default_factory=dict)
-
-
-def _if_done(act: Callable[[Runs, str], Awaitable[bool]]) -> Callable[[Runs, str], Awaitable[str]]:
-    async def acted(runs: Runs, path: str) -> str:
-        return path if await act(runs, path) else ""
-
-    return acted
-
-
-_CANCEL = _Change(
-    "cancel them: what they have done is undone",
-    "is being undone",
-    _OPEN,
-    lambda head: not head.has_ended and head.cause is None,
-    _if_done(Runs.cancel),
-)
-_TERMINATE = _Change(
-    "terminate them, and undo nothing",
-    "was terminated",
-    (Status.PARKED,),
-    lambda head: not head.has_ended,
-    _if_done(terminate),
-)
-_RESUME = _Change(
-    "resume them at the step where they stopped",
-    "was resumed",
-    (Status.PARKED,),
-    lambda head: head.status is Status.PARKED,
-    _if_done(Runs.resume),
-)
-_RETRY = _Change(
-    "start them again, from the beginning",
-    "runs again",
-    (Status.FAILED,),
-    lambda head: head.status in {Status.FAILED, Status.CANCELLED},
-    _if_done(Runs.retry),
-)
-
-
-def _fork(step: str, id_: str) -> _Change:
-    async def act(runs: Runs, path: str) -> str:
-        head = await runs.read(path)
-        return await fork(runs, path, step, id_ or f"{head.id}.{step}")
-
-    return _Change(
-        f"start a new run for each, which begins with what was done before {step!r}",
-        "has started",
-        (Status.PARKED, Status.FAILED),
-        lambda _head: True,
-        act,
-    )
-
-
-def _signal(app: App, name: str, value: str) -> _Change:
-    declared = app.signals.get(name)
-    if declared is None:
-        near = most_similar(name, app.signals)
-        there = f"did you mean {near}?" if near else f"there are: {', '.join(app.signals) or 'none'}"
-        raise NotFound(f"the app {app.name!r} declares no signal {name!r}", hint=there)
-    text = read_json(value, "the value of the signal", "text needs quotes: '\"yes\"'")
-    encoded = declared.encode(declared.codec.decode_json(text))
-
-    async def act(runs: Runs, path: str) -> str:
-        await runs.signal(path, name, encoded)
-        return path
-
-    return _Change(
-        f"give them the signal {name!r}",
-        f"has the signal {name!r}",
-        (Status.DUE,),
-        lambda head: not head.has_ended and (head.status is not Status.DUE or name in head.signals),
-        act,
-    )
 
 
 def _options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -145,10 +54,9 @@ def _options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _apply(
-    change: _Change,
+    change: Change,
     name: str,
     *,
-    target: str,
     paths: tuple[str, ...],
     statuses: tuple[str, ...],
     workflow: str,
@@ -159,48 +67,32 @@ def _apply(
     loaded: tuple[App, NodeConfig],
 ) -> None:
     """Change the runs that are named, or those that the filter selects once somebody has agreed."""
-    filtered = bool(statuses or workflow or attributes or all_)
-    if bool(paths) == filtered:
-        raise InvalidArgument(
-            "name runs, or choose them by a filter, and not both" if paths else "which runs?",
-            hint=f"coterie workflows {name} {target} checkout/order-7, or --workflow checkout, or --all",
-        )
-    wanted = filter_of(statuses, workflow, attributes, change.statuses)
-    if filtered and not _agreed(change, wanted, loaded, ask=not yes, json_=json_):
+    wanted = selection(change, paths, statuses, workflow, attributes, all_)
+    if not paths and not _agreed(change, wanted, loaded, ask=not yes, json_=json_):
         return
-    outcome = _Outcome()
+    told_s = time.monotonic()
 
-    async def body(runs: Runs) -> None:
-        told_s = time.monotonic()
-        async with aclosing(_in_pages(runs, change, wanted, paths)) as pages:
-            async for page in pages:
-                for first in range(0, len(page), _AT_ONCE):
-                    await _change(runs, change, page[first : first + _AT_ONCE], outcome)
-                    if time.monotonic() > told_s + _TELL_S:
-                        told_s = time.monotonic()
-                        echo(f"{len(outcome.changed):,} runs so far", err=True)
+    def progress(outcome: Changed) -> None:
+        nonlocal told_s
+        if time.monotonic() > told_s + _TELL_S:
+            told_s = time.monotonic()
+            echo(f"{len(outcome.changed):,} runs so far", err=True)
 
-    try:
-        with_runs(*loaded, body)
-    except CoterieError as error:
-        if outcome.changed:
-            done = f"{len(outcome.changed):,} runs were changed before"
-            error.add_note(f"{done}: the same command does the rest")
-        raise
+    outcome = with_runs(*loaded, lambda runs: change_runs(runs, change, paths, wanted, progress))
     _tell(change, name, outcome, json_=json_)
     if outcome.refused:
         sys.exit(1)
 
 
 def _agreed(
-    change: _Change, wanted: Filter, loaded: tuple[App, NodeConfig], *, ask: bool, json_: bool
+    change: Change, wanted: Filter, loaded: tuple[App, NodeConfig], *, ask: bool, json_: bool
 ) -> bool:
     """Say what is about to happen, and return whether it is to. Nothing is held while a person thinks."""
     found = with_runs(*loaded, lambda runs: find_runs(runs, wanted, may=change.may, limit=_LOOK_AHEAD))
     if found and ask:
         if json_ or not sys.stdin.isatty():
             raise InvalidArgument("changing many runs needs a confirmation", hint="add --yes")
-        count = f"{_LOOK_AHEAD:,} runs or more" if len(found) == _LOOK_AHEAD else _count(len(found))
+        count = f"{_LOOK_AHEAD:,} runs or more" if len(found) == _LOOK_AHEAD else counted(len(found), "run")
         named = ", ".join(visible(head.path) for head in found[:3])
         others = " and others" if len(found) > 3 else ""
         echo(f"This finds {count}: {named}{others}. It will {change.verb}.")
@@ -210,32 +102,9 @@ def _agreed(
     return bool(found) or json_
 
 
-async def _in_pages(
-    runs: Runs, change: _Change, wanted: Filter, paths: Sequence[str]
-) -> AsyncGenerator[Sequence[str], None]:
-    if paths:
-        yield paths
-        return
-    async with aclosing(runs_in_pages(runs, wanted)) as pages:
-        async for page in pages:
-            yield [head.path for head in page if change.may(head)]
-
-
-async def _change(runs: Runs, change: _Change, paths: Sequence[str], outcome: _Outcome) -> None:
-    acted = await asyncio.gather(*(change.act(runs, path) for path in paths), return_exceptions=True)
-    for path, result in zip(paths, acted, strict=True):
-        if isinstance(result, _REFUSALS):
-            outcome.refused[path] = result
-        elif isinstance(result, BaseException):
-            raise result
-        else:
-            (outcome.changed if result else outcome.left).append(result or path)
-
-
-def _tell(change: _Change, name: str, outcome: _Outcome, *, json_: bool) -> None:
+def _tell(change: Change, name: str, outcome: Changed, *, json_: bool) -> None:
     if json_:
-        refused = {path: error_facts(error) for path, error in outcome.refused.items()}
-        print_json({name: {"changed": outcome.changed, "left": outcome.left, "refused": refused}})
+        print_json({name: outcome})
         return
     for paths, told in ((outcome.changed, change.done), (outcome.left, "was left as it is")):
         for path in paths[:_NAMED]:
@@ -250,18 +119,14 @@ def _tell(change: _Change, name: str, outcome: _Outcome, *, json_: bool) -> None
         echo(f"... and {len(outcome.refused) - _NAMED:,} more were refused", err=True)
 
 
-def _count(number: int) -> str:
-    return "1 run" if number == 1 else f"{number:,} runs"
-
-
-def _command(name: str, change: _Change, text: str, *examples: str) -> click.Command:
+def _command(name: str, change: Change, text: str, *examples: str) -> click.Command:
     """Return the command `name`, which does `change` to runs."""
 
     @click.command(name, cls=Command, help=text, epilog=epilog(*examples))
     @target
     @_options
     def changing(target: str, **given: Any) -> None:
-        _apply(change, name, target=target, **_loaded(target, given))
+        _apply(change, name, **_loaded(target, given))
 
     return changing
 
@@ -304,7 +169,7 @@ def _fork_command(target: str, step: str, id_: str, **given: Any) -> None:
         raise InvalidArgument(
             "--id is for one run", hint="leave it out: each new run then has an id of its own"
         )
-    _apply(_fork(step, id_), "fork", target=target, **_loaded(target, given))
+    _apply(forking(step, id_), "fork", **_loaded(target, given))
 
 
 @click.command(
@@ -325,27 +190,28 @@ def _signal_command(target: str, name: str, value: str, **given: Any) -> None:
     A filter selects the runs that wait for it now.
     """
     loaded = _loaded(target, given)
-    _apply(_signal(loaded["loaded"][0], name, value), "signal", target=target, **loaded)
+    text = read_json(value, "the value of the signal", "text needs quotes: '\"yes\"'")
+    _apply(signalling(loaded["loaded"][0], name, text), "signal", **loaded)
 
 
 commands: tuple[click.Command, ...] = (
     _command(
         "cancel",
-        _CANCEL,
+        CANCEL,
         "Cancel runs: a node undoes what they have done. Those that have ended are left as they are.",
         "coterie workflows cancel shop:app checkout/order-7",
         "coterie workflows cancel shop:app --with customer=ada",
     ),
     _command(
         "resume",
-        _RESUME,
+        RESUME,
         "Resume parked runs at the step where they stopped. Fix the cause first.",
         "coterie workflows resume shop:app checkout/order-7",
         "coterie workflows resume shop:app --workflow checkout --yes",
     ),
     _command(
         "retry",
-        _RETRY,
+        RETRY,
         "Restart failed or cancelled runs from the beginning. "
         "A filter selects those that have failed by default.",
         "coterie workflows retry shop:app checkout/order-7",
@@ -353,7 +219,7 @@ commands: tuple[click.Command, ...] = (
     ),
     _command(
         "terminate",
-        _TERMINATE,
+        TERMINATE,
         "End runs without undoing anything: the last resort for runs that can neither finish nor be "
         "cancelled. Needs no node. By default, a filter selects parked runs.",
         "coterie workflows terminate shop:app checkout/order-7",

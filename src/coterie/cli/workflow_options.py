@@ -7,13 +7,12 @@ from typing import Any, TypeVar
 
 import click
 
+from ..admin.workflows import runs_of
 from ..app import App
-from ..context import current
-from ..errors import NotFound
 from ..node import NodeConfig
 from ..workflows import Runs, Status
 from ..workflows.history import Filter
-from .options import connected, run_async
+from .options import with_runtime
 
 __all__ = ["filter_of", "filter_options", "with_runs"]
 
@@ -70,11 +69,4 @@ def filter_of(
 
 def with_runs(app: App, config: NodeConfig, body: Callable[[Runs], Awaitable[T]]) -> T:
     """Return what `body` returns, given the runs of the app. Needs no running node."""
-    if not app.workflows:
-        raise NotFound(f"the app {app.name!r} declares no workflows", hint="@app.workflow declares one")
-
-    async def work() -> T:
-        async with connected(app, config):
-            return await body(current().bindings[Runs])
-
-    return run_async(work())
+    return with_runtime(app, config, lambda runtime: body(runs_of(runtime)))

@@ -54,7 +54,12 @@ class CoordinationBlock(Block):
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
         return JOURNAL_S if entry.key.startswith(f"{app}/journal/") else 0.0
 
+    def _versions(self) -> dict[str, int]:
+        declared = self.runtime.app.declared(Settings)
+        return {name: self.runtime.bindings[each].newest.number for name, each in declared.items()}
+
     async def open(self) -> None:
+        self.runtime.control.answer("configs", self._versions)
         for settings in self.runtime.app.declared(Settings).values():
             feed = self.runtime.bindings[settings] = settings.feed(self.coordination)
             await self._feeds.start(f"the configuration {settings.name!r}", feed.follow)

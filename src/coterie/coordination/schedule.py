@@ -31,6 +31,7 @@ from .schedule_machine import (
     JobPolicy,
     Record,
     Run,
+    RunStatus,
     ScheduleView,
     Wait,
     decide,
@@ -111,14 +112,33 @@ class Job:
         """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
         await self._pause(paused=False)
 
+    async def trigger(self) -> None:
+        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it.
+
+        Raises `Conflict` if a run is under way, unless the policy allows overlaps.
+        """
+
+        def request(record: Record, now: float) -> Record:
+            if self.policy.overlap != "allow" and any(run.status is RunStatus.RUNNING for run in record.runs):
+                raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
+            return msgspec.structs.replace(record, requested=round(now, 6))  # As exact as the key of a run.
+
+        await self._change(request)
+
     async def _pause(self, *, paused: bool) -> None:
+        def switch(record: Record, now: float) -> Record:
+            if record.paused == paused:
+                return record
+            return msgspec.structs.replace(record, paused=paused, tick=max(record.tick, now))
+
+        await self._change(switch)
+
+    async def _change(self, change: Callable[[Record, float], Record]) -> None:
         here = bound()
         key = f"{self.prefix(here)}record"
         async for _ in Attempts(here.entropy):
             entry, now = await here.store.get(key), here.clock.time()
-            record = Record(tick=now) if entry is None else read_record(entry.value)
-            if record.paused != paused:
-                record = msgspec.structs.replace(record, paused=paused, tick=max(record.tick, now))
+            record = change(Record(tick=now) if entry is None else read_record(entry.value), now)
             try:
                 await here.store.commit(
                     Commit((Put(key, _encode(record)),), (), (Check(key, version_of(entry)),))
@@ -126,7 +146,7 @@ class Job:
             except Conflict:
                 continue
             return
-        raise Conflict(f"the schedule {self.name!r} changed during each attempt to pause or resume it")
+        raise Conflict(f"the schedule {self.name!r} changed during each attempt to update it")
 
     async def backfill(self, since: datetime, until: datetime) -> int:
         """Start the runs of a workflow for the ticks from `since` to before `until` that have none.

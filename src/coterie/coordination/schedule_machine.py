@@ -102,6 +102,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The node that decided it."""
     paused: bool = False
     """Whether no further tick begins."""
+    requested: float | msgspec.UnsetType = msgspec.UNSET
+    """When somebody asked for an extra run that has not begun yet. That time is its tick."""
 
 
 read_record: Callable[[bytes], Record] = record_decoder(Record, "a schedule")
@@ -208,6 +210,11 @@ def decide(
     for run in record.runs:
         if run.status is RunStatus.RUNNING and run.tick not in alive:
             return _after_a_crash(policy, record, run, now, node)
+    if record.requested is not msgspec.UNSET:
+        run = Run(tick=record.requested, status=RunStatus.RUNNING, node=node, started=now)
+        return Decided(
+            msgspec.structs.replace(_record(record.tick, [*record.runs, run]), paused=record.paused), run
+        )
     if record.paused:
         return Wait(math.inf)
     clocks = _compare_clocks(schedule, record, now=now, node=node, known_s=known_s, followed=followed)

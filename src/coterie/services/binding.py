@@ -68,6 +68,12 @@ class ServiceBinding:
         """Whether calls are answered in this process."""
         return self._dispatcher is not None
 
+    def tripped(self) -> list[tuple[str, str, str]]:
+        """Return the method, address and state of each breaker that is not closed."""
+        return [
+            (plan.method.target, *each) for plan in self._plans.values() for each in plan.router.tripped()
+        ]
+
     def host(self, dispatcher: Dispatcher) -> None:
         """Let `dispatcher` answer the calls from now on, in process."""
         self._dispatcher = dispatcher

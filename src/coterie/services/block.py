@@ -82,6 +82,11 @@ class ServiceBlock(Block):
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
         runtime.pending = lambda: self.pending
+        runtime.control.answer("breakers", self._tripped)
+
+    def _tripped(self) -> list[tuple[str, str, str]]:
+        bindings = (each for each in self.runtime.bindings.values() if isinstance(each, ServiceBinding))
+        return [each for binding in bindings for each in binding.tripped()]
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:

@@ -119,6 +119,11 @@ class Router:
             calls = peer.calls + peer.fine
             yield address, Reading(calls, peer.errors, peer.seconds, (calls,))
 
+    def tripped(self) -> list[tuple[str, BreakerState]]:
+        """Return the address and state of each breaker that is not closed."""
+        states = ((address, peer.breaker.state) for address, peer in self._peers.items() if peer.breaker)
+        return [each for each in states if each[1] is not BreakerState.CLOSED]
+
     def _peer(self, address: str) -> Peer:
         breaker = None if self._ejection is None else self._ejection.of(address)
         return Peer(address, self._loads.of(address), breaker)

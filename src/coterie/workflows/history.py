@@ -34,6 +34,7 @@ from .runs import Runs
 
 __all__ = [
     "Filter",
+    "count_runs",
     "find_runs",
     "fork",
     "last_step_at",
@@ -57,6 +58,8 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """A workflow, or one version of it: `checkout@1`."""
     attributes: Mapping[str, str] = {}
     """What they were started with."""
+    search: str = ""
+    """Text that the name of the run contains."""
 
     def takes(self, head: Head) -> bool:
         """Return whether a run is wanted."""
@@ -65,6 +68,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
             head.status in self.statuses
             and (not name or head.workflow.partition("@")[0] == name)
             and (not version or str(head.version) == version)
+            and self.search in head.path
             and self.attributes.items() <= head.attributes.items()
         )
 
@@ -88,28 +92,37 @@ async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head]
     An index leads to those with a status or an attribute, without a look at all others.
     """
     keys = runs.keys
-    indexes = [
-        prefix
-        for status in wanted.statuses
-        for prefix in {
-            Status.PARKED: (keys.parked,),
-            Status.RUNNING: (keys.owned,),
-            Status.DUE: (keys.due, keys.queues),
-        }.get(status, (keys.ended(status),))
-    ]
+    indexes = [prefix for status in wanted.statuses for prefix in _indexes(runs, status)]
     if wanted.attributes:  # One index is enough: the filter looks at the others.
         indexes = [keys.attribute(*next(iter(wanted.attributes.items())))]
     beginning = f"{name}/" if (name := wanted.workflow.partition("@")[0]) else ""
     seen: set[str] = set()
     for prefix in indexes:
         async for entries in _pages(runs.store, prefix):
-            paths = [path_in_index(entry.key) for entry in entries]
+            paths = [path for entry in entries if wanted.search in (path := path_in_index(entry.key))]
             new = [path for path in paths if path.startswith(beginning) and path not in seen]
             heads = await asyncio.gather(*(runs.store.get(keys.head(path)) for path in new))
             found = [read_head(entry.value) for entry in heads if entry is not None]
             if page := [head for head in found if wanted.takes(head)]:
                 seen.update(head.path for head in page)
                 yield page
+
+
+async def count_runs(runs: Runs, status: Status, *, limit: int) -> int:
+    """Count the runs with a status, up to `limit`. This reads only their index."""
+    count = 0
+    for prefix in _indexes(runs, status):
+        async for entries in _pages(runs.store, prefix):
+            if (count := count + len(entries)) >= limit:
+                return limit
+    return count
+
+
+def _indexes(runs: Runs, status: Status) -> tuple[str, ...]:
+    keys = runs.keys
+    if status is Status.DUE:
+        return keys.due, keys.queues
+    return ({Status.PARKED: keys.parked, Status.RUNNING: keys.owned}.get(status, keys.ended(status)),)
 
 
 async def _pages(store: Store, prefix: str) -> AsyncIterator[tuple[Entry, ...]]:
@@ -119,7 +132,8 @@ async def _pages(store: Store, prefix: str) -> AsyncIterator[tuple[Entry, ...]]:
         if page.entries:
             yield page.entries
             after = page.entries[-1].key
-        more = page.more
+        if more := page.more:
+            await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
 
 
 async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, Record]]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 import pytest
 
-from coterie.cli.workflow_timeline import lines, steps_of
+from coterie.admin.timeline import steps_of
+from coterie.cli.workflow_timeline import lines
 from coterie.errors import Outcome
 from coterie.runtime import Record
 from coterie.workflows import Head, Status

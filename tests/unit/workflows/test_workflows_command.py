@@ -15,9 +15,9 @@ import msgspec
 import pytest
 
 from coterie import App
+from coterie.admin.workflows import notes_of
 from coterie.app import load_app
 from coterie.cli import main
-from coterie.cli.workflows import notes_of
 from coterie.context import current
 from coterie.node import NodeConfig, connect
 from coterie.ports.store import ABSENT

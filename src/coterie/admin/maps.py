@@ -1,0 +1,107 @@
+"""Strong maps: list them, page through their entries, and change one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ..codec import type_name
+from ..errors import InvalidArgument
+from ..runtime import Runtime
+from ..state import StrongMap
+from .registry import action, find, query
+from .values import Limit, for_tenant, json_of, shown
+
+__all__ = ["Entries", "MapEntry", "MapSummary", "delete_entry", "find_map", "maps", "put_entry", "scan_map"]
+
+
+class MapSummary(msgspec.Struct, frozen=True):
+    """A map that the app declares."""
+
+    name: str
+    type: str
+    encrypted: bool
+    per_tenant: bool
+
+
+class MapEntry(msgspec.Struct, frozen=True):
+    """An entry. Its `value` is JSON, or None if it is withheld: see `values.shown`."""
+
+    key: str
+    value: str | None
+    version: int
+
+
+class Entries(msgspec.Struct, frozen=True):
+    """One page of a map, in the order of the keys."""
+
+    entries: list[MapEntry]
+    more: bool
+
+
+def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
+    """Return the map called `name`, or raise `InvalidArgument`."""
+    return find("map", name, runtime.app.declared(StrongMap))
+
+
+@query("map list")
+async def maps(runtime: Runtime) -> list[MapSummary]:
+    """Return the maps that the app declares."""
+    return [
+        MapSummary(name, type_name(each.type), each.encrypt is not None, each.per_tenant)
+        for name, each in sorted(runtime.app.declared(StrongMap).items())
+    ]
+
+
+@query("map scan", data=True)
+async def scan_map(
+    runtime: Runtime,
+    name: str,
+    *,
+    prefix: str = "",
+    after: str = "",
+    limit: Limit = 100,
+    tenant: str | None = None,
+) -> Entries:
+    """Return the entries whose keys start with `prefix` and come after the key `after`."""
+    found, entries = find_map(runtime, name), list[MapEntry]()
+    with for_tenant(tenant):
+        binding, _ = found.locate_prefix(prefix)
+        last, more = after and binding.prefix + after, True
+        while more and len(entries) <= limit:  # A page may be cut short, or hold entries of erased tenants.
+            page = await binding.store.scan(binding.prefix + prefix, after=last, limit=limit + 1)
+            for entry, value in found.readable(page.entries):
+                text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
+                entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
+            if more := page.more:
+                last = page.entries[-1].key
+    return Entries(entries[:limit], len(entries) > limit)
+
+
+@action(
+    "map put",
+    title="Change {name}[{key!r}]?",
+    consequence="All nodes see the new value at once. The old value is not kept.",
+    done="Saved as version {result}.",
+)
+async def put_entry(
+    runtime: Runtime, name: str, key: str, value: str, *, expect: int | None = None, tenant: str | None = None
+) -> int:
+    """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
+    found = find_map(runtime, name)
+    try:
+        new = found.codec.decode_json(value)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}: {error.message}") from error
+    with for_tenant(tenant):
+        return await found.put(key, new, expect=expect)
+
+
+@action("map delete", title="Delete {name}[{key!r}]?", consequence="This cannot be undone.", done="Deleted.")
+async def delete_entry(
+    runtime: Runtime, name: str, key: str, *, expect: int | None = None, tenant: str | None = None
+) -> None:
+    """Delete an entry if it exists. With `expect`, raise `Conflict` at any other version."""
+    with for_tenant(tenant):
+        await find_map(runtime, name).delete(key, expect=expect)
