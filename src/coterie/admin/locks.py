@@ -19,7 +19,7 @@ class Holder(msgspec.Struct, frozen=True):
     token: int
 
     def __str__(self) -> str:
-        return f"{self.node} ({self.task})" if self.task else self.node
+        return f"{self.task or 'a task'} on {self.node or 'a node'}"
 
 
 class Claim(Holder, frozen=True):

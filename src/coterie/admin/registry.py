@@ -77,7 +77,7 @@ class Endpoint:
             value = arguments[each.name]
             flag = self.flags.get(each.name, "--" + each.name.rstrip("_").replace("_", "-"))
             if each.kind is not each.KEYWORD_ONLY:
-                positional += _words(value)
+                positional += () if value == each.default else _words(value)
             elif value != each.default:
                 options += [flag] if value is True else [w for word in _words(value) for w in (flag, word)]
         # A key or an id that a stranger chose must not turn into an option.

@@ -170,6 +170,7 @@ def selection(
     statuses: Sequence[str],
     workflow: str,
     attributes: dict[str, str] | None,
+    *,
     all_: bool,
 ) -> Filter:
     """Return the filter for a change. Raises `InvalidArgument` unless there is either that or `paths`."""
@@ -243,7 +244,7 @@ def _declare(verb: str, change: Change, done: str, consequence: str) -> None:
         attributes: dict[str, str] | None = None,
         all_: bool = False,
     ) -> Changed:
-        wanted = selection(change, paths, statuses, workflow, attributes, all_)
+        wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
         return await change_runs(runs_of(runtime), change, paths, wanted)
 
     act.__name__, act.__doc__ = f"{verb}_runs", consequence
@@ -277,7 +278,7 @@ async def fork_runs(
 ) -> Changed:
     """Fork runs at a step, given by its name or number. The result names the new runs."""
     change = forking(from_step, "")
-    wanted = selection(change, paths, statuses, workflow, attributes, all_)
+    wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
     return await change_runs(runs_of(runtime), change, paths, wanted)
 
 
@@ -301,5 +302,5 @@ async def signal_runs(
 ) -> Changed:
     """Give runs a signal, whose `value` is JSON."""
     change = signalling(runtime.app, name, value)
-    wanted = selection(change, paths, statuses, workflow, attributes, all_)
+    wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
     return await change_runs(runs_of(runtime), change, paths, wanted)

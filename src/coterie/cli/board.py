@@ -20,6 +20,7 @@ class Board:
         self._children = children
         self._as_json = as_json
         self._live: Any = None
+        self._console_shown = as_json
         if as_json:
             return
         echo(title)
@@ -39,6 +40,9 @@ class Board:
             shown = ("http", "message", "hint", "reason") if event != "given up" else ()
             more = "  ".join(str(facts[key]) for key in shown if facts.get(key))
             echo(f"{child.name} (pid {child.pid}) {event}  {more}".rstrip())
+        if child is self._children[0] and facts.get("console") and not self._console_shown:
+            self._console_shown = True
+            self.tell("console", f"console: {facts['console']}")
 
     def note(self, child: Child, text: str) -> None:
         """Pass on what the program printed."""

@@ -37,6 +37,7 @@ def command(target: str, name: str, roles: tuple[str, ...], url: str, json_: boo
     """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
 
     Nodes accept it if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.
+    The console needs --role coterie-observer to look, or --role coterie-operator to act.
     """
     app, config, _ = load(target, options)
     who = Principal("user", name, roles=(VIEWER.name, *checked_roles(app, roles)))

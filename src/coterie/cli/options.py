@@ -72,6 +72,7 @@ _AUDITED_PARAMETERS = (
     "roles",
     "number",
     "node",
+    "side",
     "tenant",
     "lifetime_s",
     "file",
@@ -255,10 +256,10 @@ def read_json(text: str, what: str, hint: str) -> str:
     return text
 
 
-def seconds(_: click.Context, __: click.Parameter, text: str, most: str = "24h") -> float:
+def seconds(_: click.Context, __: click.Parameter, text: str, most: str = "24h", least: str = "1s") -> float:
     """Return the seconds that an option such as 60s, 5m or 1h stands for, as a callback of click."""
-    if not 1.0 <= _parse_time(text) <= _parse_time(most):
-        raise click.BadParameter(f"{text!r} is no time from 1s to {most}; write it as 60s, 5m or 1h")
+    if not _parse_time(least) <= _parse_time(text) <= _parse_time(most):
+        raise click.BadParameter(f"{text!r} is no time from {least} to {most}; write it as 60s, 5m or 1h")
     return _parse_time(text)
 
 

@@ -68,7 +68,11 @@ async def _serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool
         if not await _unless(hurry, node.start()):
             return
         if not drain.is_set():
-            addresses = {"http": node.http_address, "wire": node.wire_address}
+            addresses = {
+                "http": node.http_address,
+                "wire": node.wire_address,
+                "console": node.console_address,
+            }
             _report(node, "ready", as_json=as_json, **addresses, engine=place_of(app, config))
             _notify_systemd()
         await _unless(drain, node.wait_failed())
@@ -143,7 +147,8 @@ def _sentence(node: Node, event: str, facts: dict[str, Any]) -> str:
         name = click.style(node.name, bold=True)
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
         others = f"other nodes: {facts['wire']}, pid {os.getpid()}"
-        return f"{name} is ready: {where}  (data: {facts['engine']}, {others})"
+        console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"
+        return f"{name} is ready: {where}  (data: {facts['engine']}, {others}){console}"
     if event == "draining":
         return f"{node.name} finishes what it accepted ({facts['pending']} under way); once more to hurry"
     left = facts["unfinished"]

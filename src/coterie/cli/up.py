@@ -7,7 +7,8 @@ import dataclasses
 import shlex
 import signal
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -24,11 +25,14 @@ from .supervisor import Child, Supervisor, node_arguments
 
 if TYPE_CHECKING:
     from ..testing.lab import Cluster
+    from .faults import FaultInjector
 
 __all__ = ["command"]
 
 _NAMING = ("engine", "store", "log", "wire")
 """The options that may name an engine in place of a URL."""
+_OWN = ("advertise", "zone")
+"""What each node gets by its environment."""
 
 Urls = dict[str, Any]
 """The URLs of engines that were started here, by the option that named them."""
@@ -43,6 +47,7 @@ Urls = dict[str, Any]
         "coterie up examples/shop.py --engine nats                 # starts three members of NATS as well",
         "coterie up examples/shop.py --engine postgres             # or another of: coterie lab list",
         "coterie up examples/shop.py --engine nats --wire nats     # calls between nodes go over NATS, too",
+        "coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console",
         "coterie up shop:app --json | jq -c 'select(.event == \"ready\")'",
     ),
 )
@@ -54,9 +59,20 @@ Urls = dict[str, Any]
     type=click.Choice(["1", "3"]),
     help="How many members of an engine that is started here; by default 3 if they elect a leader, else 1.",
 )
+@click.option("--zones", default="", metavar="A,B,C", help="Spread the nodes over these zones.")
+@click.option("--chaos", is_flag=True, help="Let `coterie chaos` and the console inject faults.")
 @node_options
 @as_json
-def command(target: str, nodes: int, restart: bool, members: str | None, json_: bool, **options: Any) -> None:
+def command(
+    target: str,
+    nodes: int,
+    restart: bool,
+    members: str | None,
+    zones: str,
+    chaos: bool,
+    json_: bool,
+    **options: Any,
+) -> None:
     """Run several nodes of the app TARGET on this machine until Ctrl-C.
 
     The nodes are processes of their own: kill one and see what happens. Each gets the next port after
@@ -70,6 +86,16 @@ def command(target: str, nodes: int, restart: bool, members: str | None, json_: 
     app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
     note_exposed(settings)
     configs = [node_config(app.name, config, index) for index in range(nodes)]
+    if zones:
+        configs = [
+            dataclasses.replace(each, zone=zone) for each, zone in zip(configs, cycle(zones.split(",")))
+        ]
+    injector = None
+    if chaos:
+        from .faults import FaultInjector
+
+        injector = FaultInjector(app.name, configs)
+        configs = injector.configs
 
     def children(urls: Urls) -> list[Child]:
         # By environment, where other users of the machine do not see the secrets.
@@ -82,12 +108,12 @@ def command(target: str, nodes: int, restart: bool, members: str | None, json_: 
             Child(
                 name=each.name,
                 arguments=node_arguments(target, each.name, each.http, each.listen),
-                environment={**environment, OPTIONS["advertise"].environment: each.advertise},
+                environment=environment | {OPTIONS[name].environment: getattr(each, name) for name in _OWN},
             )
             for each in configs
         ]
 
-    up = Up(app, config, children, restart=restart, as_json=json_)
+    up = Up(app, config, children, restart=restart, as_json=json_, injector=injector)
     lost = run_async(up.run(clusters))
     if lost:
         raise Unavailable(
@@ -140,7 +166,9 @@ class Up:
         *,
         restart: bool,
         as_json: bool,
+        injector: FaultInjector | None = None,
     ) -> None:
+        self._injector = injector
         self._app = app
         self._config = config
         self._children = children
@@ -176,10 +204,16 @@ class Up:
             )
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-                loop.add_signal_handler(number, supervisor.stop)
-            return await self._supervise(supervisor, board, clusters)
+                loop.add_signal_handler(number, self._stop, supervisor)
+            async with nullcontext() if self._injector is None else self._injector.serving(children):
+                return await self._supervise(supervisor, board, clusters)
         finally:
             board.close()
+
+    def _stop(self, supervisor: Supervisor) -> None:
+        if self._injector is not None:
+            self._injector.stop()
+        supervisor.stop()
 
     async def _supervise(self, supervisor: Supervisor, board: Board, clusters: list[Cluster]) -> list[Child]:
         def tell(event: str, text: str, **facts: Any) -> None:

@@ -67,7 +67,7 @@ def _apply(
     loaded: tuple[App, NodeConfig],
 ) -> None:
     """Change the runs that are named, or those that the filter selects once somebody has agreed."""
-    wanted = selection(change, paths, statuses, workflow, attributes, all_)
+    wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
     if not paths and not _agreed(change, wanted, loaded, ask=not yes, json_=json_):
         return
     told_s = time.monotonic()

@@ -197,7 +197,7 @@ def _story(target: str, run: RunDetail) -> Iterator[str]:
 def _told(run: RunSummary) -> dict[str, str]:
     """Return what else a person may want to know of a run."""
     facts = {
-        "workflow": f"{run.workflow}@{run.version}",
+        "workflow": f"{run.workflow} version {run.version}",
         "started": moment(run.started),
         "node": run.node,
         "queue": run.queue,

@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,11 +19,12 @@ from ..errors import InvalidConfiguration, NotFound, Overloaded, TooLarge, most_
 from ..ports import Clock
 from ..ports.usage import Usage
 from ..runtime import Runtime
+from ..runtime.addresses import is_loopback
 from ..services.spec import MethodSpec
 from ..telemetry import Counter, Family, Histogram, gauge
 from .access import OPEN_PATHS, Access
 from .backend import Backend
-from .config import GatewayConfig
+from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
 from .pages import Pages
@@ -41,6 +43,9 @@ from .request import (
 from .streams import send_stream
 from .topics import TopicStreams
 from .tracing import end_span, start_span
+
+if TYPE_CHECKING:
+    from .admin import Console
 
 __all__ = ["Gateway", "create_asgi"]
 
@@ -87,6 +92,10 @@ class Gateway:
             for service in backend.services.values()
             for method in service.methods.values()
         }
+        self.console_off: str = _why_no_console(config, runtime, mounted=mounted)
+        """Why the console is not served; empty if it is."""
+        self._runtime = runtime
+        self._console: Console | None = None
         self._pages = Pages(backend, config, self.collect)
         self.topics: TopicStreams = TopicStreams(backend, config, self._access)
         self._running: set[RequestGuard] = set()
@@ -121,6 +130,8 @@ class Gateway:
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 503."""
         self.topics.end()
+        if self._console is not None:
+            self._console.close()
         for guard in tuple(self._running):
             guard.close()
 
@@ -179,6 +190,9 @@ class Gateway:
             await self.topics.answer(exchange, guard, receive)
             return
         self._admit(guard)
+        if method is None and not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
+            await self._open_console().answer(exchange, guard, receive)
+            return
         if not await self._access.check(exchange):
             return
         if exchange.websocket:
@@ -209,6 +223,15 @@ class Gateway:
         result = await self._backend.invoke(method, given, timeout_s=timeout_s, metadata=call_metadata)
         guard.answered()
         await exchange.respond(200, JSON, method.result.encode_json(result))
+
+    def _open_console(self) -> Console:
+        if self.console_off or self._runtime is None:
+            raise NotFound("the console is off", hint=self.console_off)
+        if self._console is None:
+            from .admin import Console
+
+            self._console = Console(self._runtime, self._config, self._access)
+        return self._console
 
     async def _page(self, exchange: Exchange) -> None:
         anonymous = exchange.principal is not None and not exchange.principal.name
@@ -288,6 +311,21 @@ def _access(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) ->
     from .authentication import AuthenticatingAccess
 
     return AuthenticatingAccess(config, runtime)
+
+
+def _why_no_console(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) -> str:
+    """Return what to do to get the console, or nothing if it is on."""
+    if config.console is False or runtime is None:
+        return "it needs a node, and [gateway] must not have console = false"
+    if config.has_principals:
+        return ""
+    login = "set login = true in [gateway], and use `coterie login`"
+    if config.token or (mounted and runtime.app.rules):  # Whoever may call methods is not yet an operator.
+        return login
+    node = runtime.config
+    has_peers = not node.listen.startswith(("unix:", "memory:")) and not is_loopback(node.listen)
+    deployed = mounted or has_peers or runtime.app.rules or config.trusted_hosts not in {None, LOOPBACK_HOSTS}
+    return f"{login}; or console = true if no proxy leads here" if deployed and not config.console else ""
 
 
 def _loop_time() -> float:

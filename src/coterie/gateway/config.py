@@ -76,6 +76,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Whether the keys of `coterie api-keys` are accepted."""
     login: bool = False
     """Whether browsers can log in at `/login`."""
+    console: bool | None = None
+    """Whether `/console` is served. By default it is with a login, and on a developer's machine."""
     session_s: float = 8 * 3600.0
     """How long a login lasts, in seconds."""
     certificate: str = ""

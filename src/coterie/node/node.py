@@ -186,6 +186,11 @@ class Node:
         return self.runtime.http_address if self._started else ""
 
     @property
+    def console_address(self) -> str:
+        """The URL of the console, or empty if it is off."""
+        return "" if self._http is None or self._http.gateway.console_off else f"{self.http_address}/console/"
+
+    @property
     def pending(self) -> int:
         """How many calls are being answered."""
         return self.runtime.pending() if self._started else 0

@@ -64,6 +64,8 @@ class Declarations:
         self.grants: list[Grant] = []
         self.result_keys: EncryptionKeys | None = None
         """What `encrypt_results` was given."""
+        self.target: str = "TARGET"
+        """How the command line has named this app, for the commands that the console shows."""
         self.features: set[str] = set()
         """Which optional blocks its nodes have to load: `secrets`, `tenants`, `exports`."""
         self._declared: dict[type, dict[str, Any]] = {}

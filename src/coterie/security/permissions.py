@@ -14,12 +14,16 @@ from ..errors import InvalidConfiguration, PermissionDenied, most_similar
 from ..runtime.declarations import Declarations
 from ..runtime.rules import ANYONE, MEMBERS, Action, Grant, Question, Role, Rule
 
-__all__ = ["VIEWER", "Permissions"]
+__all__ = ["OBSERVER", "OPERATOR", "VIEWER", "Permissions"]
 
 _log = logging.getLogger("coterie.security")
 
 VIEWER: Role = Role("coterie-viewer", "coterie:pages", "coterie:metrics")
 """May see the gateway's own pages. Every app has this role."""
+OBSERVER: Role = Role("coterie-observer", VIEWER, "coterie:console")
+"""May also look at the console, except for stored values, events and the arguments of runs."""
+OPERATOR: Role = Role("coterie-operator", OBSERVER, "coterie:operate")
+"""May also see that data and act in the console, with the rights of the app itself."""
 Held: TypeAlias = frozenset[str | Role]
 _MAX_CACHED = 10_000
 _MISS: tuple[None, Held] = (None, frozenset())
@@ -43,8 +47,9 @@ class Permissions:
 
     def __init__(self, app: Declarations, recorder: Recorder | None = None) -> None:
         self.rules: dict[tuple[Action, str], Rule] = dict(app.rules)
-        for page in ("pages", "metrics"):
+        for page in ("pages", "metrics", "console"):
             self.rules["view", page] = Rule((f"coterie:{page}",), None, False, "built in")
+        self.rules["manage", "the cluster"] = Rule(("coterie:operate",), None, False, "built in")
         self.roles: dict[str, Role] = {}
         self._by_action = {
             action: {target: rule for (of, target), rule in self.rules.items() if of == action}
@@ -59,7 +64,7 @@ class Permissions:
         """By name, since hashing a whole principal would cost more than the rest of a check."""
         self._broken: set[str] = set()
         named = [each for rule in self.rules.values() for each in rule.who if isinstance(each, Role)]
-        roots = (VIEWER, *named, *(grant.role for grant in app.grants))
+        roots = (OPERATOR, *named, *(grant.role for grant in app.grants))
         known = [each for role in roots for each in role.expanded() if each not in {ANYONE, MEMBERS}]
         for each in known:
             if isinstance(each, Role) and self.roles.setdefault(each.name, each) is not each:

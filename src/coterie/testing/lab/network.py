@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple
 from .errors import LabError
 from .process import KeeperHandle
 
-__all__ = ["CLEAR", "CLIENT", "Address", "Conditions", "Network", "NetworkKind"]
+__all__ = ["CLEAR", "CLIENT", "Address", "Conditions", "Network", "NetworkKind", "reserve_port"]
 
 NetworkKind = Literal["direct", "proxy", "namespaces"]
 
@@ -66,6 +66,27 @@ class Conditions:
 CLEAR = Conditions()
 
 
+def reserve_port(reserved: list[socket.socket]) -> int:
+    """Return a free port. No other laboratory takes it until the sockets in `reserved` are closed."""
+    for _ in range(200):
+        port = random.SystemRandom().choice(_PORTS)
+        reservation = socket.socket()
+        try:
+            # Without SO_REUSEADDR, so that this fails for a port that another laboratory reserved.
+            reservation.bind(("127.0.0.1", port))
+        except OSError:
+            reservation.close()
+            continue
+        if sys.platform == "linux":
+            # With SO_REUSEADDR, Linux lets the member listen although this socket is bound, too.
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reserved.append(reservation)
+        else:
+            reservation.close()
+        return port
+    raise LabError(f"no free TCP port between {_PORTS.start} and {_PORTS.stop}")
+
+
 class Network:
     """The addresses and links of one cluster."""
 
@@ -73,7 +94,6 @@ class Network:
         self.kind = kind
         self.hosts: tuple[str, ...] = tuple(hosts)
         self._keeper = keeper
-        self._chance = random.SystemRandom()
         self._ip = dict.fromkeys([*hosts, CLIENT], "127.0.0.1")
         self._reserved: list[socket.socket] = []
         self._listening: dict[tuple[str, str], Address] = {}
@@ -88,28 +108,8 @@ class Network:
     def listening(self, host: str, port: str) -> Address:
         """Return the address where the member on `host` listens. `port` is the engine's name for it."""
         if (host, port) not in self._listening:
-            self._listening[host, port] = Address(self._ip[host], self._free_port())
+            self._listening[host, port] = Address(self._ip[host], reserve_port(self._reserved))
         return self._listening[host, port]
-
-    def _free_port(self) -> int:
-        """Return a free port, and reserve it against other laboratories until `close`."""
-        for _ in range(200):
-            port = self._chance.choice(_PORTS)
-            reservation = socket.socket()
-            try:
-                # Without SO_REUSEADDR, so that this fails for a port that another laboratory reserved.
-                reservation.bind(("127.0.0.1", port))
-            except OSError:
-                reservation.close()
-                continue
-            if sys.platform == "linux":
-                # With SO_REUSEADDR, Linux lets the member listen although this socket is bound, too.
-                reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                self._reserved.append(reservation)
-            else:
-                reservation.close()
-            return port
-        raise LabError(f"no free TCP port between {_PORTS.start} and {_PORTS.stop}")
 
     def close(self) -> None:
         """Release the reserved ports."""
@@ -143,7 +143,7 @@ class Network:
         key = (source, host, port)
         if key not in self._proxied:
             target = self.listening(host, port)
-            listening = self._free_port()
+            listening = reserve_port(self._reserved)
             await self._keeper.call(
                 "proxy",
                 target=target.host,

@@ -1,0 +1,131 @@
+"""Who gets into the console, who does not, and what the audit log says."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import httpx
+import pytest
+from admin_sample import Api, app, serving, stock
+
+from coterie.admin.registry import endpoints
+from coterie.context import Principal
+from coterie.node import Node, NodeConfig
+from coterie.ports.store import Commit, Put
+from coterie.security.api_keys import ApiKeys
+from coterie.security.audit import AuditLog
+
+TOKEN = "t" * 24
+WRITE = {"name": "stock", "key": "tea", "value": "987654"}
+
+
+async def sign_in(node: Node, api: Api, role: str, tenant: str = "") -> None:
+    key = await ApiKeys(node.runtime).create(Principal("service", "ada", tenant, roles=(role,)), 600)
+    api.http.headers["authorization"] = f"Bearer {key}"
+
+
+async def test_without_a_login_only_a_local_browser_gets_in() -> None:
+    lax = {
+        "allow_cross_site": True,
+        "origins": ["https://shop.example"],
+        "trusted_hosts": ["127.0.0.1", "shop.example"],
+    }
+    async with serving(console=True, **lax) as (node, api):
+        for header, value in {
+            "host": "shop.example",
+            "origin": "https://shop.example",
+            "sec-fetch-site": "same-site",
+            "content-type": "text/plain",
+            "x-forwarded-for": "127.0.0.1",
+            "forwarded": "for=192.0.2.1",
+            "x-real-ip": "192.0.2.1",
+            "via": "1.1 proxy",
+        }.items():
+            reply = await api.http.post("/console/api/put_entry", json=WRITE, headers={header: value})
+            assert reply.status_code in {403, 415}, header
+        assert (await api.http.get("/console/api/put_entry")).status_code == 405
+        reader, writer = await asyncio.open_connection("127.0.0.1", api.http.base_url.port)
+        writer.write(b"GET /console/ HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")  # As a bare nginx sends it.
+        assert b" 403 " in await reader.readline()
+        writer.close()
+        assert await stock.get("tea") is None
+        await api("put_entry", **WRITE)
+        assert node.console_address == f"{node.http_address}/console/"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"token": TOKEN, "console": True},
+        {"trusted_hosts": ["127.0.0.1", "shop.example"]},
+        {"login": True, "console": False},
+    ],
+)
+async def test_the_console_is_off_where_a_node_looks_deployed(settings: dict[str, Any]) -> None:
+    async with serving(**settings) as (node, api):
+        api.http.headers["authorization"] = f"Bearer {TOKEN}"
+        assert "the console is off" in (await api.post("about")).text
+        assert not node.console_address
+
+
+@pytest.mark.parametrize(
+    ("console", "client", "status"),
+    [(None, "127.0.0.1", 404), (True, "192.0.2.1", 403), (True, "127.0.0.1", 200)],
+)
+async def test_mounted(console: bool | None, client: str, status: int) -> None:
+    node = app.asgi(config=NodeConfig(engine="memory://", http="off", gateway={"console": console}))
+    transport = httpx.ASGITransport(node, root_path="/inner", client=(client, 1))
+    async with (
+        node.lifespan(),
+        httpx.AsyncClient(transport=transport, base_url="http://localhost/inner") as http,
+    ):
+        assert (await Api(http).post("nodes")).status_code == status
+
+
+async def test_roles() -> None:
+    async with serving(TOKEN, api_keys=True) as (node, api):
+
+        async def allowed() -> set[str]:
+            replies = {name: await api.post(name, unknown=1) for name in endpoints()}
+            return {name for name, reply in replies.items() if reply.status_code not in {401, 403}}
+
+        assert not await allowed()
+        api.http.headers["authorization"] = f"Bearer {TOKEN}"
+        assert not await allowed()
+        for role, tenant in (("coterie-viewer", ""), ("coterie-operator", "acme")):
+            await sign_in(node, api, role, tenant)
+            assert not await allowed()
+        await sign_in(node, api, "coterie-observer")
+        actions = {name for name, each in endpoints().items() if each.acts}
+        assert not await allowed() & {*actions, "scan_map", "dead_letters", "run_values", "configs"}
+        assert not (await api("about"))["may_act"]
+        assert {"name": "http_token", "value": "(secret)"} in await api("settings")
+        await sign_in(node, api, "coterie-operator")
+        assert await allowed() == set(endpoints())
+
+
+async def test_actions_and_reads_of_data_are_audited_without_their_values() -> None:
+    async with serving(api_keys=True) as (node, api):
+        await sign_in(node, api, "coterie-operator")
+        await api("put_entry", **WRITE, reason="recount")
+        for _ in range(3):
+            await api("scan_map", name="stock")
+        events = [each async for _, link in AuditLog(node.runtime).newest_first() for each in link.events]
+        assert [(each.who, each.target, each.detail) for each in events if each.action == "console"] == [
+            ("service:ada", "coterie map scan desk stock", ""),
+            ("service:ada", "coterie map put desk stock tea ...", "recount"),
+        ]
+
+
+async def test_an_action_that_cannot_be_audited_does_not_happen() -> None:
+    async with serving() as (node, api):
+        await node.runtime.ports.store.commit(Commit((Put("desk/audit/!", b""),)))
+        assert not (await api.post("put_entry", **WRITE)).is_success
+        assert await stock.get("tea") is None
+
+
+async def test_a_node_alone_injects_no_fault() -> None:
+    async with serving() as (_, api):
+        assert not (await api("about"))["chaos"]
+        assert "development only" in (await api.post("kill_node", node="one")).text

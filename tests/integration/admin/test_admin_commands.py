@@ -1,0 +1,78 @@
+"""Each query and action of the console has its command, and the command that a preview shows is right."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from pathlib import Path
+
+import click
+import msgspec
+import pytest
+from msgspec import inspect as types
+
+from coterie.admin.registry import endpoints
+from coterie.cli.main import _cli, main
+
+SAMPLES = {"kind": "election", "statuses": ("parked", "due"), "attributes": {"a": "b c"}, "from_step": "2"}
+RENAMED = {"from_step": "step"}
+
+
+def command_of(words: list[str]) -> tuple[click.Command, list[str]]:
+    found: click.Command | None = _cli
+    while isinstance(found, click.Group):
+        found, words = found.get_command(click.Context(found), words[0]), words[1:]
+    assert found is not None
+    return found, words
+
+
+def sample(tp: types.Type, text: str) -> object:
+    if isinstance(tp, types.UnionType):
+        return sample(tp.types[0], text)
+    return {
+        types.StrType: text,
+        types.BoolType: True,
+        types.IntType: 7,
+        types.FloatType: 7.0,
+        types.VarTupleType: (text, "b"),
+    }[type(tp)]
+
+
+@pytest.mark.parametrize("name", endpoints())
+def test_each_has_a_command_and_json_types(name: str) -> None:
+    endpoint = endpoints()[name]
+    command, _ = command_of(endpoint.command.split())
+    assert "json_" in [each.name for each in command.params]
+    msgspec.json.schema_components([endpoint.arguments, endpoint.result])
+
+
+@pytest.mark.parametrize("text", ["it's $(x) {y}", "--all"])
+@pytest.mark.parametrize("name", [name for name, each in endpoints().items() if each.acts])
+def test_the_command_of_an_action_gets_the_same_arguments(name: str, text: str) -> None:
+    endpoint = endpoints()[name]
+    fields = msgspec.structs.fields(endpoint.arguments)
+    given = {each.name: SAMPLES.get(each.name) or sample(types.type_info(each.type), text) for each in fields}
+    command, words = command_of(shlex.split(endpoint.preview("my shop.py", given).command)[1:])
+    parsed = command.make_context(name, words).params
+    assert parsed["target"] == "my shop.py"
+    assert {each: parsed[RENAMED.get(each, each)] for each in given} == given
+
+
+def test_configuration_from_the_command_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.path", list(sys.path))
+
+    def run(command: str, *words: str) -> str:
+        main([*command.split(), "admin_sample", *words])
+        return capsys.readouterr().out
+
+    assert run("config set", "Limits", '{"most": 9}', "--note", "sale") == "Limits is now at version 1.\n"
+    assert json.loads(run("config rollback", "Limits", "0", "--json"))["version"] == 2
+    _, second, first, _ = run("config history").splitlines()
+    assert '"most":5' in second
+    assert first.split()[-2:] == ['{"most":9,"least":1}', "sale"]
+    assert "cards" in run("map list")
+    assert run("breakers") == "No breaker is open.\n"
