@@ -72,7 +72,7 @@ async def test_calls() -> None:
     async with serving() as (_, api):
         assert (await api("call", method="Desk.add", arguments='{"a": 2}'))["result"]["values"] == ["3"]
         assert set((await api("call", method="Desk.endless"))["result"]["values"]) == {"1"}
-        assert "Expected `int`" in (await api.post("call", method="Desk.add", arguments='{"a": ""}')).text
+        assert "expected `int`" in (await api.post("call", method="Desk.add", arguments='{"a": ""}')).text
 
 
 async def test_dead_letters() -> None:
