@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import re
+import click
 from .output import console, echo, json_line, on_terminal
 from .supervisor import Child
 
@@ -46,16 +48,19 @@ class Board:
 
     def note(self, child: Child, text: str) -> None:
         """Pass on what the program printed."""
+        # Log lines name their node, and JSON has to stay JSON.
+        named = re.match(rf'\S+Z {re.escape(child.name)} |{{"time":"', click.unstyle(text))
+        prefix = "" if named else f"{child.name}: "
         if self._as_json:
             echo(json_line({"event": "output", "node": child.name, "pid": child.pid, "text": text}))
         elif self._live is not None:
             from rich.text import Text
 
-            line = Text(f"{child.name}: ", style="dim")
+            line = Text.assemble((prefix, "dim"))
             line.append(Text.from_ansi(text))
             self._live.console.print(line)
         else:
-            echo(f"{child.name}: {text}")
+            echo(prefix + text)
 
     def tell(self, event: str, text: str, **facts: Any) -> None:
         """Tell a person `text`, or a machine that `event` happened: something that is no node's."""

@@ -55,10 +55,11 @@ SOURCE_VARIABLE = "COTERIE_SOURCE"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
-_UNAUDITED = {"list", "status", "tokens", "verify"}
+_UNAUDITED = {"doctor", "errors", "list", "status", "tokens", "verify"}
 _AUDIT_DETAILS = "coterie.audit"
 _AUDITED_PARAMETERS = (
     "undo",
+    "levels",
     "finish",
     "name",
     "method",
@@ -132,6 +133,8 @@ _NODE = (
         "--runs-s", type=float, metavar="SECONDS", help="How long ended runs of workflows are kept."
     ),
     click.option("--audit-s", type=float, metavar="SECONDS", help="How long the audit log keeps an event."),
+    click.option("--log-level", metavar="LEVELS", help="What to log: info, or warning,coterie.topics=debug."),
+    click.option("--log-format", metavar="text|color|json", help="How log lines are written."),
     click.option("--zone", metavar="NAME", help="Where the node is, for callers that prefer what is near."),
     click.option("--weight", type=float, metavar="NUMBER", help="Its share of the calls beside the others'."),
 )

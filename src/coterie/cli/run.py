@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import signal
 import socket
@@ -14,6 +13,7 @@ from typing import Any
 
 import click
 
+from ..telemetry.log_output import configure
 from ..app import App
 from ..errors import InvalidConfiguration
 from ..node import Node, NodeConfig
@@ -44,9 +44,7 @@ def command(target: str, until_eof: bool, json_: bool, **options: Any) -> None:
     """
     app, config, settings = load(target, options)
     note_exposed(settings)
-    # Has no effect if the program has set up logging itself.
-    logging.basicConfig(level=logging.WARNING, format="%(levelname)s %(name)s: %(message)s")
-    logging.getLogger("coterie.audit").setLevel(logging.INFO)  # The copy of the audit log outside the engine.
+    configure(config.log_level, config.log_format, config.name, own_process=True)
     run_async(_serve(app, config, until_eof=until_eof, as_json=json_))
 
 

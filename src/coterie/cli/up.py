@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from .output import on_terminal
 from ..app import App
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..node import NodeConfig, check_guarantees, open_engine
@@ -85,6 +86,8 @@ def command(
     clusters = _clusters(options, members)
     app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
     note_exposed(settings)
+    if config.log_format == "text" and on_terminal() and not json_:
+        options["log_format"] = "color"  # The nodes write to pipes.
     configs = [node_config(app.name, config, index) for index in range(nodes)]
     if zones:
         configs = [

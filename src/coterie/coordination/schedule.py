@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ..telemetry.logs import unexpected
 from ..background import Background, cancel_and_wait, wait_at_most
 from ..context import CURRENT
 from ..errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
@@ -331,10 +332,11 @@ class JobRunner:
                     raise
                 failure = f"{type(error).__name__}: {error}"
                 pause_s = self._job.policy.pause_s(error, tries)
+                name, cause = self._job.name, unexpected(error)
                 if pause_s is None:
-                    _log.exception("%r failed", self._job.name)
+                    _log.error("%r failed: %s", name, failure, exc_info=cause)
                 else:
-                    _log.warning("%r failed and is tried again in %g s: %s", self._job.name, pause_s, failure)
+                    _log.warning("%r failed; retrying in %g s: %s", name, pause_s, failure, exc_info=cause)
         tick.session.detach(tick.key)
         tick.end()
         while True:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
+from ..repeats import Repeats
 from ..background import cancel_and_wait
 from ..errors import InvalidConfiguration
 from .config import GatewayConfig
@@ -29,7 +30,7 @@ class Https(asyncio.Protocol):
         self._config = config
         self._connection = connection
         self._handshakes: dict[asyncio.Task[None], None] = {}
-        self._quiet_until: dict[str, float] = {}
+        self._repeats = Repeats()
         self._files = self._stat()
         self._context = self._load()
 
@@ -89,8 +90,7 @@ class Https(asyncio.Protocol):
             )
         except ssl.SSLError as error:
             reason = str(getattr(error, "verify_message", None) or getattr(error, "reason", "unknown"))
-            if loop.time() >= self._quiet_until.get(reason, 0.0):
-                self._quiet_until[reason] = loop.time() + 60
+            if self._repeats.admit(reason, loop.time()):
                 _log.warning("an HTTPS handshake failed (logged once a minute): %s", reason)
         except OSError:
             return  # The client left or stayed silent.

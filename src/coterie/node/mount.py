@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..telemetry.log_output import configure
 from ..context import CURRENT, Call
 from ..runtime import NodeConfig
 from ..runtime.config import resolve
@@ -130,7 +131,9 @@ class MountedNode:
     async def _start(self) -> Gateway:
         async with self._starting:
             if self._gateway is None:
-                node = Node(self._app, self._config)
+                config = self._config
+                configure(config.log_level, config.log_format, config.name, own_process=False)
+                node = Node(self._app, config)
                 await node.start()
                 self._node, self._call = node, node.call
                 self._gateway = node.metrics.gateway = self._open_gateway(node)

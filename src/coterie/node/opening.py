@@ -62,6 +62,11 @@ async def open_runtime(
             from ..security.tenant_block import TenantBlock
 
             blocks += (TenantBlock,)
+        if node:
+            from ..detection.health import HealthBlock
+            from ..runtime.logs import LogBlock
+
+            blocks += (LogBlock, HealthBlock)
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(
             app, config, ports, blocks, name=name, node=node, observers=observers, timeout_s=timeout_s

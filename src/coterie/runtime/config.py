@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from ..telemetry.logs import parse_levels
 from ..engines import DEFAULT_URL, all_engines, find_engine
 from ..errors import InvalidConfiguration, most_similar
 from ..ports import mask_url
@@ -93,6 +94,10 @@ class NodeConfig:
     """A call that takes this many seconds leaves a span even if it is not sampled."""
     trace_incoming_per_s: float = 100.0
     """How many traces a second a node records because HTTP clients, events or other apps ask for it."""
+    log_level: str = ""
+    """Which lines are logged, as in `info,coterie.topics=debug`; by default warnings and errors."""
+    log_format: str = "text"
+    """`text`, which is coloured on a terminal; `color` for colours anywhere; or `json`."""
     policy: Mapping[str, Any] = field(default_factory=dict)
     """The table `[policy]` of the file: what replaces values of the policies that the program declares."""
     admission: Mapping[str, Any] = field(default_factory=dict)
@@ -109,6 +114,7 @@ class NodeConfig:
         self._check_tls()
         self._check_tracing()
         self._check_deployment()
+        self._check_logs()
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:
             raise InvalidConfiguration(
                 f"a node's name must have at most 64 printable characters, no space and no slash, "
@@ -174,6 +180,11 @@ class NodeConfig:
                 f"shutdown_delay_s must be at least 0 and less than drain_s ({self.drain_s:g}), "
                 f"not {self.shutdown_delay_s}"
             )
+
+    def _check_logs(self) -> None:
+        parse_levels(self.log_level)
+        if self.log_format not in {"text", "color", "json"}:
+            raise InvalidConfiguration(f"log_format must be text, color or json, not {self.log_format!r}")
 
     def _check_urls(self) -> None:
         for name in ("engine", "store", "log"):

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from ..telemetry.logs import conceal
 from ..errors import InvalidConfiguration
 
 __all__ = ["Secret"]
@@ -111,6 +112,7 @@ class Secret:
             raise self._error(f"cannot be used: {error.message}", error.hint) from None
         if text == self._text:
             return False
+        conceal(self.name, *versions)
         self._versions, self._text = versions, text
         return True
 

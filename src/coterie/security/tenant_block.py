@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
+from ..repeats import Repeats
 from ..background import Background
 from ..errors import CoterieError, RateLimited, TooLarge
 from ..resilience.rate import Gcra, Rate
@@ -47,7 +48,6 @@ class _Usage:
     written: int = 0
     """By this node, since `stored` was measured. Some of it may have replaced other values."""
     measured_at: float = -math.inf
-    logged_at: float = -math.inf
 
 
 class TenantBlock(Block):
@@ -76,6 +76,7 @@ class TenantBlock(Block):
         self._measuring: set[str] = set()
         self._scans = asyncio.Semaphore(4)
         self._background = Background(ports.entropy.random, longest_pause_s=10.0)
+        self._repeats = Repeats()
         self._refusals = Counter("coterie_tenant_refusals_total", "Operations over a quota.", ("quota",))
         runtime.bindings[Budgets] = self
 
@@ -154,8 +155,7 @@ class TenantBlock(Block):
         usage = self._of(tenant)
         message = f"the tenant {tenant!r} has reached its quota {limit}={getattr(usage.quota, limit)}"
         self._refusals.add((limit,))
-        if self._time() - usage.logged_at > 60:
-            usage.logged_at = self._time()
+        if self._repeats.admit(tenant, self._time()):
             _log.warning("%s; further refusals are not logged for a minute", message)
         if retry_after_s is None:
             return TooLarge(message, hint="delete entries, or raise the quota")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from functools import partial
@@ -12,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+from .outcomes import log_undeclared
+from ..telemetry.logs import was_logged
 from ..codec import UNREADABLE, Buffer
 from ..context import CURRENT, Call, Metadata
 from ..errors import (
@@ -40,7 +41,6 @@ from .tracing import ServerSpans
 
 __all__ = ["Dispatcher", "Hosted"]
 
-_log = logging.getLogger("coterie.services")
 _astuple = msgspec.structs.astuple
 _set_current = CURRENT.set
 
@@ -180,11 +180,13 @@ class Dispatcher:
             return finish(await hosted.call(*arguments))
         except Exception as error:
             correct_outcome(error, self._errors, here)
+            log_undeclared(error, self._errors, hosted.spec.target, here)
             statistics.failed(self._code(error))
             failure = self._spans.failure(error)
             raise
         except asyncio.CancelledError as error:
             if _is_stray():
+                log_undeclared(error, self._errors, hosted.spec.target, here)
                 raise _cancelled(hosted) from error
             if self._is_late(here):
                 statistics.failed(DeadlineExceeded.code)
@@ -260,10 +262,12 @@ class Dispatcher:
                     CURRENT.reset(token)
         except Exception as error:
             correct_outcome(error, self._errors, here)
+            log_undeclared(error, self._errors, hosted.spec.target, here)
             statistics.failed(self._code(error))
             raise
         except asyncio.CancelledError as error:
             if _is_stray():
+                log_undeclared(error, self._errors, hosted.spec.target, here)
                 raise _cancelled(hosted) from error
             raise
         finally:
@@ -349,9 +353,9 @@ class Dispatcher:
         return accepted
 
     def _failure(self, error: BaseException) -> Failure:
-        """Return `error` as it is sent to another process; log it here unless the program declares it."""
-        if not isinstance(error, CoterieError | Failure) and self._errors.find(error) is None:
-            _log.error("a call from another process failed: %s", error, exc_info=error)
+        """Return `error` as it is sent to another process; log it if it arose outside of a method."""
+        if not was_logged(error):
+            log_undeclared(error, self._errors, "a request", Call(self._node, self._bindings))
         return self._errors.to_failure(error)
 
     @staticmethod

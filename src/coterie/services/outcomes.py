@@ -6,14 +6,18 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable
 from typing import Any
 
-from ..context import Call
+import logging
+from ..ports.wire import Failure
+from ..telemetry.logs import mark_logged
+from ..context import CURRENT, Call
 from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from ..resilience.stepping import within
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
-__all__ = ["StreamCutoff", "correct_outcome", "too_late"]
+__all__ = ["StreamCutoff", "correct_outcome", "log_undeclared", "too_late"]
 
+_log = logging.getLogger("coterie.services")
 _OURS = __name__.partition(".")[0] + "."
 
 
@@ -64,6 +68,18 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
         return
     if call.acted and _came_through_a_handle(error):
         error.outcome = Outcome.UNKNOWN
+
+
+def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, call: Call) -> None:
+    """Log an exception of the method `target` in the context of its `call`, unless the app declares it."""
+    if isinstance(error, CoterieError | Failure) or errors.find(error) is not None:
+        return
+    token = CURRENT.set(call)  # A stream fails in the context of its reader.
+    try:
+        _log.error("%s failed: %s: %s", target, type(error).__name__, error, exc_info=error)
+    finally:
+        CURRENT.reset(token)
+    mark_logged(error)
 
 
 def _came_through_a_handle(error: Exception) -> bool:

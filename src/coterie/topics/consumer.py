@@ -18,6 +18,7 @@ from typing import NoReturn
 
 import msgspec
 
+from ..telemetry.logs import unexpected
 from ..background import Background
 from ..errors import Conflict, CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
@@ -351,7 +352,8 @@ class _Session:
         elif isinstance(error, OUTAGES) or (type(error) is Conflict and self._subscription.gives == "events"):
             self._wait_out(worker.address, lanes, error)  # A view must not lose an event to contention.
         elif len(events) > 1:
-            _log.warning("%s: a batch failed; retrying each event alone: %r", self._subscription.name, error)
+            text = "%s: a batch failed; retrying each event alone: %r"
+            _log.warning(text, self._subscription.name, error, exc_info=unexpected(error))
             for each, count in lanes.items():
                 each.alone = count
             self._release(lanes)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..telemetry.logs import unexpected
 from ..codec import UNREADABLE
 from ..context import CURRENT, Call, Metadata, Principal
 from ..errors import InvalidArgument, Outcome, Unavailable
@@ -130,7 +131,7 @@ class Handler:
         pause_s = retry.pause_s(attempt, self._runtime.ports.entropy.random(), error)
         _log.warning(
             "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
-            subscription.name, attempt, event.offset, partition, pause_s, error,
+            subscription.name, attempt, event.offset, partition, pause_s, error, exc_info=unexpected(error),
         )  # fmt: skip
         return pause_s
 
@@ -166,8 +167,9 @@ class Handler:
         publisher.wake(target)
         self.count("dead")
         _log.error(
-            "%s: the event at offset %d of partition %d went to %r after attempt %d",
-            subscription.name, event.offset, partition, subscription.dead_letter, attempt, exc_info=error,
+            "%s: the event at offset %d of partition %d went to %r after attempt %d: %r",
+            subscription.name, event.offset, partition, subscription.dead_letter, attempt, error,
+            exc_info=unexpected(error),
         )  # fmt: skip
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..telemetry.logs import unexpected
 from ..codec import UNENCODABLE
 from ..context import CURRENT, Call
 from ..errors import (
@@ -104,7 +105,8 @@ class Run(OwnedRun, Player):
             except (Exception, Stuck) as error:  # noqa: BLE001 - whatever it is, a person has to see it
                 why = _text(error)
                 await self.move(status=Status.PARKED, error=why, owner="", place="")
-                _log.error("the run %s is parked: %s", self.path, why, exc_info=error.__cause__)
+                cause = error.__cause__ if isinstance(error, Stuck) else error
+                _log.error("the run %s is parked: %s", self.path, why, exc_info=cause and unexpected(cause))
         except Lost:
             _log.info("the run %s was cancelled or has moved to another node", self.path)
 
@@ -295,7 +297,8 @@ class Run(OwnedRun, Player):
                 raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
             return False
         level = logging.INFO if isinstance(failure, SILENT) and failed < _MANY_FAILURES else logging.WARNING
-        _log.log(level, "%s of %s failed and will be retried: %s", call.name, self.path, _text(failure))
+        text = "%s of %s failed and will be retried: %s"
+        _log.log(level, text, call.name, self.path, _text(failure), exc_info=unexpected(failure))
         await self.pause(retry.pause_s(failed, self.node.entropy.random(), failure))
         await self.check_owned()  # Or the retry could follow another node's undo.
         return True
@@ -363,6 +366,8 @@ class Run(OwnedRun, Player):
                 f"the step {call.name!r} failed, and after the pivot {self.head.pivot!r} there is no "
                 f"way back: {_text(failure)}. Fix the cause, and resume the run to retry the step"
             ) from failure
+        if unexpected(failure) is not None and not self.is_declared(failure):
+            _log.error("%s of %s failed: %s", call.name, self.path, _text(failure), exc_info=failure)
         cause = Cause.of(self.node.errors.to_failure(failure))
         return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
 

@@ -10,6 +10,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+from ...repeats import Repeats
 from ...errors import Outcome, Overloaded, PermissionDenied, Unavailable
 from ...forks import keep_from_children, return_to_children
 from ...ports.usage import Usage
@@ -138,8 +139,7 @@ class TcpListener(CallListener[AcceptedConnection]):
         self._address: Address | None = None
         self._server: asyncio.Server | None = None
         self._descriptors: list[int] = []
-        self._warned: set[str] = set()
-        self._warnings_since = -inf
+        self._repeats = Repeats(_REASONS_A_MINUTE)
 
     def serve(self, server: asyncio.Server, address: Address) -> None:
         self._server = server
@@ -189,14 +189,7 @@ class TcpListener(CallListener[AcceptedConnection]):
 
     def may_warn(self, reason: str) -> bool:
         """Return whether to log a warning about a failed handshake: once a minute for each reason."""
-        now = asyncio.get_running_loop().time()
-        if now >= self._warnings_since + 60:
-            self._warned, self._warnings_since = set(), now
-        kind = re.sub(r"\d+", "", reason)
-        if kind in self._warned or len(self._warned) >= _REASONS_A_MINUTE:
-            return False
-        self._warned.add(kind)
-        return True
+        return self._repeats.admit(re.sub(r"\d+", "", reason), asyncio.get_running_loop().time())
 
     async def drain(self, timeout_s: float) -> int:
         try:

@@ -1,0 +1,154 @@
+"""The checks of `coterie doctor`: how urgent each finding is, what follows from it, and what helps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+__all__ = ["CHECKS", "Area", "Check", "Urgency"]
+
+Urgency = Literal["critical", "warning", "healing"]
+"""Act now; act soon; nothing to do."""
+Area = Literal["nodes", "engine", "security", "services", "state", "locks", "jobs", "workflows", "topics", "errors"]
+
+
+class Check(NamedTuple):
+    """What all findings of one kind share. In `command`, `{0}` is the finding's first subject."""
+
+    urgency: Urgency
+    area: Area
+    command: str
+    consequence: str
+
+
+CHECKS: Mapping[str, Check] = {
+    "engine_unreachable": Check(
+        "critical", "engine", "coterie config",
+        "Reads and writes fail, and nodes lose their locks when their leases expire. Check the engine's "
+        "servers and the URL.",
+    ),
+    "no_nodes": Check(
+        "critical", "nodes", "coterie run TARGET",
+        "Calls fail, and workflows, events and jobs wait. If nodes should be running, check that --engine "
+        "names their engine.",
+    ),
+    "all_silent": Check(
+        "critical", "nodes", "coterie status TARGET",
+        "Either all nodes hang or have just died, or this machine may not connect to them. Check the "
+        "network and your cluster key or certificate.",
+    ),
+    "crash_loop": Check(
+        "critical", "nodes", "coterie status TARGET",
+        "Each crash interrupts the calls that the node is answering. Read the end of its log, and check its"
+        " memory limit.",
+    ),
+    "in_doubt": Check(
+        "critical", "state", "coterie in-doubt TARGET",
+        "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
+        "them.",
+    ),
+    "deadlock": Check(
+        "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
+        "These tasks wait until one of them times out. Releasing one lock frees the others; its holder's "
+        "fenced writes are then refused.",
+    ),
+    "unchecked": Check(
+        "warning", "engine", "coterie doctor TARGET",
+        "Problems there would not show in this list.",
+    ),
+    "partition": Check(
+        "warning", "nodes", "coterie status TARGET",
+        "Calls between them fail or go to other nodes. Check the firewall, --listen and --advertise.",
+    ),
+    "node_silent": Check(
+        "warning", "nodes", "coterie status TARGET",
+        "Calls go to the other nodes. If it is dead or paused, they take over its work when its lease "
+        "expires.",
+    ),
+    "node_not_ready": Check(
+        "warning", "nodes", "coterie status TARGET",
+        "Load balancers send it no requests.",
+    ),
+    "node_dead": Check(
+        "warning", "nodes", "coterie run TARGET --name {name}",
+        "The other nodes take over its work, with less capacity to spare. Start it again unless it was "
+        "replaced.",
+    ),
+    "certificate": Check(
+        "warning", "security", "coterie ca issue TARGET {0}",
+        "Once it expires, the other nodes refuse this one. Make sure that a node with the CA's file runs, "
+        "or issue a new certificate.",
+    ),
+    "parked_workflows": Check(
+        "warning", "workflows", "coterie workflows resume TARGET {0}",
+        "A parked run neither continues nor undoes its steps. Fix the cause, and then resume it.",
+    ),
+    "dead_letters": Check(
+        "warning", "topics", "coterie topics dead-letters show TARGET {0}",
+        "These events stay unhandled until you replay them. Other events are not held up.",
+    ),
+    "lag": Check(
+        "warning", "topics", "coterie topics TARGET {0}",
+        "Its events take effect late, and are lost if retention deletes them first. Look for a failing or "
+        "slow handler.",
+    ),
+    "job_failed": Check(
+        "warning", "jobs", "coterie jobs TARGET {0}",
+        "That run is not repeated. The job runs again at its next scheduled time.",
+    ),
+    "retry_budget": Check(
+        "warning", "services", "coterie top TARGET",
+        "So many calls failed in the last 5 minutes that some were not retried, and their callers got the "
+        "error.",
+    ),
+    "overload": Check(
+        "warning", "services", "coterie top TARGET",
+        "In the last 5 minutes, callers had to try another node or got an error. Add nodes, or raise the "
+        "limit.",
+    ),
+    "lock_held": Check(
+        "warning", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
+        "Its holder may hang. If you release the lock, the holder's fenced writes are refused, but it may "
+        "keep running.",
+    ),
+    "errors": Check(
+        "warning", "errors", "coterie errors TARGET {0}",
+        "The calls or tasks that ran into them have probably failed.",
+    ),
+    "clocks_apart": Check(
+        "warning", "nodes", "timedatectl status",
+        "Jobs and timers fire early or late, and valid tokens or certificates may be refused. Check time "
+        "synchronization on both hosts.",
+    ),
+    "stale_secret": Check(
+        "warning", "security", "coterie status TARGET",
+        "The node misses rotations of this secret, and may not start again. Repair its source.",
+    ),
+    "engine_without_sync": Check(
+        "warning", "engine", "coterie config",
+        "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "
+        "setting that turns syncing on.",
+    ),
+    "mixed_versions": Check(
+        "warning", "nodes", "coterie status TARGET --json",
+        "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
+    ),
+    "logs_dropped": Check(
+        "warning", "errors", "coterie log-level TARGET",
+        "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
+        "errors are still counted.",
+    ),
+    "breaker_open": Check(
+        "healing", "services", "coterie policies TARGET",
+        "Calls go to other nodes or fail at once. The breaker closes when trial calls succeed.",
+    ),
+    "node_suspected": Check(
+        "healing", "nodes", "coterie top TARGET",
+        "It gets fewer calls until it answers heartbeats in time. A blocked event loop is a common cause.",
+    ),
+    "node_restarted": Check(
+        "healing", "nodes", "coterie status TARGET",
+        "The calls that it was answering were interrupted. Its log may say why.",
+    ),
+}  # fmt: skip
+"""The most urgent first."""

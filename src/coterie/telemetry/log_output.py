@@ -1,0 +1,274 @@
+"""Writes log records as text or JSON, counts repeated lines, and never waits for the sink."""
+
+from __future__ import annotations
+
+import logging
+import os
+import select
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from typing import Any, TextIO
+
+import msgspec
+
+from .logs import add_context, exception_of, origin, parse_levels, redact, traceback_of
+
+__all__ = ["LogFormatter", "LogHandler", "configure"]
+
+_CONTEXT = ("node", "trace_id", "span_id", "request_id", "principal")
+_STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
+_COLOURS = {"debug": "2", "info": "32", "warning": "33", "error": "31", "critical": "1;31"}
+_MAX_MESSAGE = 16_000
+_MAX_COUNTED = 1000
+"""How many different lines are watched for repeats at a time. Further ones are written as they come."""
+_MAX_REQUESTS = 20
+_FLUSH_S = 2.0
+_STDERR = 2
+
+
+class LogFormatter(logging.Formatter):
+    """Formats a record with its context and its `extra` fields, and masks secrets.
+
+    `form` is `json`, `text` or `color`. `node` names the node in lines that are logged outside of any.
+    """
+
+    def __init__(self, form: str = "text", *, node: str = "") -> None:
+        super().__init__()
+        self._form = form
+        self._node = node
+        add_context()
+
+    def format(self, record: logging.LogRecord) -> str:
+        fields = self._fields(record)
+        if self._form == "json":
+            return _escaped(msgspec.json.encode(fields).decode(), json=True)
+        at, level, node, logger, message, trace, _ = (
+            str(fields.pop(name, ""))
+            for name in ("time", "level", "node", "logger", "message", "traceback", "span_id")
+        )
+        rest = " ".join(f"{k}={v!r}" if " " in str(v) else f"{k}={v}" for k, v in fields.items())
+        parts = (at, "2"), (node, "36"), (level.upper(), _COLOURS.get(level, "")), (f"{logger}:", "2")
+        line = " ".join(self._paint(*part) for part in (*parts, (message, ""), (rest, "2")) if part[0])
+        # The margin keeps the text of an exception from passing for a line of its own.
+        return line + "".join(f"\n  | {_escaped(each)}" for each in trace.split("\n") if trace)
+
+    def _paint(self, text: str, colour: str) -> str:
+        return f"\x1b[{colour}m{_escaped(text)}\x1b[0m" if colour and self._form == "color" else _escaped(text)
+
+    def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
+        second = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+        message = record.getMessage()
+        fields: dict[str, Any] = {
+            "time": f"{second}.{int(record.created % 1 * 1000):03}Z",
+            "level": record.levelname.lower(),
+            "node": self._node,
+            "logger": record.name,
+            # The copy of the audit log is evidence, and bounded already.
+            "message": redact(message, 2**30 if record.name == "coterie.audit" else _MAX_MESSAGE),
+        }
+        fields |= {name: value for name in _CONTEXT if (value := getattr(record, f"coterie_{name}", ""))}
+        if (error := exception_of(record)) is not None:
+            fields |= {"error_id": origin(record)[0], "traceback": traceback_of(error)}
+        elif record.stack_info:
+            fields["traceback"] = redact(record.stack_info, _MAX_MESSAGE)
+        for name, value in _extra(record).items():
+            plain = value is None or type(value) in {bool, int, float}
+            fields.setdefault(name, value if plain else redact(str(value), _MAX_MESSAGE))
+        return fields
+
+
+def _extra(record: logging.LogRecord) -> dict[str, Any]:
+    return {k: v for k, v in vars(record).items() if k not in _STANDARD and not k.startswith("coterie_")}
+
+
+def _escaped(text: str, *, json: bool = False) -> str:
+    """Return `text` without what a terminal would obey, or a collector would take for the end of a line."""
+    if text.isprintable():
+        return text
+    if json:
+        return "".join(c if c.isprintable() or c > "\uffff" else f"\\u{ord(c):04x}" for c in text)
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+class _Repeated(msgspec.Struct):
+    """A line that was written, and its repeats since."""
+
+    until: float
+    fields: dict[str, Any]
+    count: int = 0
+    requests: list[str] = []
+
+
+class LogHandler(logging.Handler):
+    """Writes to `stream`, by default standard error, from a thread of its own.
+
+    A warning or an error that recurs within `window_s` is counted, and one line then gives the count. While
+    `max_queued` characters wait for the stream, further lines are dropped, and a line says how many.
+    """
+
+    dropped: int = 0
+    """How many lines all handlers of this process have dropped."""
+    dropped_at: float = 0.0
+    """When they last did, in seconds since 1970."""
+
+    def __init__(
+        self, stream: TextIO | None = None, *, window_s: float = 10.0, max_queued: int = 2_000_000
+    ) -> None:
+        super().__init__()
+        self.setFormatter(LogFormatter())
+        self._stream = stream
+        self._window_s = window_s
+        self._max_queued = max_queued
+        self._pid = os.getpid()
+        self._changed = threading.Condition()
+        self._lines: deque[str] = deque()
+        self._queued = 0
+        self._unreported = 0
+        self._repeated: dict[int, _Repeated] = {}
+        self._writing = False
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            if os.getpid() != self._pid:  # A forked child has no writer, and exits without flushing.
+                self._write(self.format(record) + "\n")
+                return
+            with self._changed:
+                if record.levelno >= logging.WARNING and self._is_repeat(record):
+                    return
+                if self._queued >= self._max_queued:
+                    self._drop(1)
+                else:
+                    self._enqueue(record)
+        except Exception as error:  # noqa: BLE001 - `handleError` would block, and print the arguments
+            with self._changed, suppress(Exception):
+                if self._queued < self._max_queued:
+                    where = f"{record.pathname}:{record.lineno}"
+                    self._say(msg=f"the line from {where} cannot be formatted: {type(error).__name__}")
+
+    def flush(self) -> None:
+        """Write the counts so far, and wait for the stream, but for two seconds at most."""
+        if os.getpid() == self._pid:
+            with self._changed:
+                self._summarize(float("inf"))
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: not self._queued, _FLUSH_S)
+
+    def _is_repeat(self, record: logging.LogRecord) -> bool:
+        key = _key(record)
+        if (seen := self._repeated.get(key)) is not None:
+            seen.count += 1
+            if (request := getattr(record, "coterie_request_id", "")) and len(seen.requests) < _MAX_REQUESTS:
+                seen.requests.append(request)
+            return True
+        if len(self._repeated) < _MAX_COUNTED:
+            fields = {name: getattr(record, name, "") for name in ("name", "levelname", "coterie_node")}
+            fields["msg"] = redact(record.getMessage(), 500)
+            self._repeated[key] = _Repeated(time.monotonic() + self._window_s, fields)
+        return False
+
+    def _summarize(self, now: float) -> None:
+        """Give the counts that are due. A line that keeps recurring then causes one line in each window."""
+        while self._repeated and (first := next(iter(self._repeated.items())))[1].until <= now:
+            key, seen = first
+            del self._repeated[key]
+            if seen.count:
+                requests = {"request_ids": ",".join(seen.requests)} if seen.requests else {}
+                self._say(**seen.fields, repeated=seen.count, **requests)
+                self._repeated[key] = _Repeated(now + self._window_s, seen.fields)
+
+    def _say(self, **fields: Any) -> None:
+        own = {"name": "coterie.logs", "levelname": "WARNING", "levelno": logging.WARNING}
+        self._enqueue(logging.makeLogRecord(own | fields))
+
+    def _drop(self, lines: int) -> None:
+        self._unreported += lines
+        LogHandler.dropped += lines
+        LogHandler.dropped_at = time.time()
+
+    def _enqueue(self, record: logging.LogRecord) -> None:
+        line = self.format(record) + "\n"
+        if not self._writing:
+            try:
+                threading.Thread(target=self._keep_writing, name="coterie-log", daemon=True).start()
+            except RuntimeError:  # The interpreter is shutting down.
+                self._write(line)
+                return
+            self._writing = True
+        self._lines.append(line)
+        self._queued += len(line)
+        self._changed.notify_all()
+
+    def _keep_writing(self) -> None:
+        """Write until there has been nothing to write or count for a second."""
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._lines, min(1.0, self._window_s))
+                self._summarize(time.monotonic())
+                lines, self._lines = self._lines, deque()
+                if not lines and not self._repeated:
+                    self._writing = False
+                    return
+            text = "".join(lines)
+            written = bool(text) and self._write(text)
+            with self._changed:
+                self._queued -= len(text)
+                if text and not written:
+                    self._drop(len(lines))
+                elif written and self._unreported:
+                    self._say(msg="the log sink was too slow or failed", dropped=self._unreported)
+                    self._unreported = 0
+                self._changed.notify_all()
+
+    def _write(self, text: str) -> bool:
+        try:
+            if self._stream is not None:
+                self._stream.write(text)
+                self._stream.flush()
+                return True
+            # Not `sys.stderr`: a thread that is stuck in it holds a lock that Python needs in order to exit.
+            data = memoryview(text.encode(errors="backslashreplace"))
+            while data:
+                try:
+                    data = data[os.write(_STDERR, data) :]
+                except BlockingIOError:
+                    select.select((), (_STDERR,), ())
+        except (OSError, ValueError):
+            return False
+        return True
+
+
+def _key(record: logging.LogRecord) -> int:
+    """Return what repeats of a line share. In Coterie's own lines, pauses and attempts do not count."""
+    error = exception_of(record)
+    said: object = record.getMessage()
+    if record.name.startswith("coterie."):
+        varying = (float,) if error is None else (float, int)
+        said = str(record.msg), *(str(each) for each in record.args or () if not isinstance(each, varying))
+    cause = None if error is None else (origin(record), repr(error))
+    node = getattr(record, "coterie_node", "")
+    return hash((node, record.name, record.levelno, said, cause, repr(_extra(record))))
+
+
+def configure(levels: str, form: str, node: str, *, own_process: bool) -> None:
+    """Apply `levels`, and log to standard error unless the program has handlers of its own.
+
+    In somebody else's process the handler only becomes `logging.lastResort`, which yields to any later one.
+    """
+    audit = logging.getLogger("coterie.audit")
+    if own_process and not audit.level:
+        audit.setLevel(logging.INFO)  # The copy of the audit log outside the engine.
+    for name, level in parse_levels(levels).items():
+        logging.getLogger(name).setLevel(level)
+    if logging.root.handlers:
+        return
+    if form == "text" and os.isatty(_STDERR) and not os.environ.get("NO_COLOR"):
+        form = "color"
+    handler = LogHandler()
+    handler.setFormatter(LogFormatter(form, node=node))
+    if own_process:
+        logging.root.addHandler(handler)
+        logging.captureWarnings(capture=True)
+    else:
+        logging.lastResort = handler
