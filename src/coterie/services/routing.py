@@ -224,6 +224,8 @@ class Router:
             breaker.succeeded(now, peer.fine)
             peer.calls += peer.fine
             peer.fine = 0
+        if peer is self.only and breaker.state is BreakerState.OPEN:
+            breaker.admit(now - took_s)  # Its calls skip `choose`, so its breaker would never close.
         changed = self._ejection.record(peer.address, now, failed=failed, took_s=took_s, breaker=breaker)
         if changed is not None:
             peer.quiet_until = -math.inf
