@@ -9,7 +9,9 @@ __all__ = ["CHECKS", "Area", "Check", "Urgency"]
 
 Urgency = Literal["critical", "warning", "healing"]
 """Act now; act soon; nothing to do."""
-Area = Literal["nodes", "engine", "security", "services", "state", "locks", "jobs", "workflows", "topics", "errors"]
+Area = Literal[
+    "nodes", "engine", "security", "services", "state", "locks", "jobs", "workflows", "topics", "errors"
+]
 
 
 class Check(NamedTuple):
@@ -23,7 +25,7 @@ class Check(NamedTuple):
 
 CHECKS: Mapping[str, Check] = {
     "engine_unreachable": Check(
-        "critical", "engine", "coterie config",
+        "critical", "engine", "coterie config TARGET",
         "Reads and writes fail, and nodes lose their locks when their leases expire. Check the engine's "
         "servers and the URL.",
     ),
@@ -125,7 +127,7 @@ CHECKS: Mapping[str, Check] = {
         "The node misses rotations of this secret, and may not start again. Repair its source.",
     ),
     "engine_without_sync": Check(
-        "warning", "engine", "coterie config",
+        "warning", "engine", "coterie config TARGET",
         "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "
         "setting that turns syncing on.",
     ),

@@ -22,7 +22,7 @@ from ..topics.facts import GroupFacts
 from ..workflows.records import Head
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
-from .words import span
+from .text import span
 
 __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
 
@@ -77,7 +77,7 @@ class Facts:
 
 
 def finding(check: str, summary: str, *subjects: str, **words: object) -> Finding:
-    """Return a finding of `check`. Its command is filled in with `subjects` and `words`, quoted for a shell."""
+    """Return a finding of `check`. `subjects` and `words` fill in its command, quoted for a shell."""
     known = CHECKS[check]
     return Finding(
         check=check,
@@ -85,7 +85,9 @@ def finding(check: str, summary: str, *subjects: str, **words: object) -> Findin
         area=known.area,
         summary=redact(summary, 600).rstrip(".") + ".",
         consequence=known.consequence,
-        command=known.command.format(*map(_argument, subjects), **{k: quote(str(v)) for k, v in words.items()}),
+        command=known.command.format(
+            *map(_argument, subjects), **{k: quote(str(v)) for k, v in words.items()}
+        ),
         subjects=subjects,
     )
 
@@ -109,7 +111,9 @@ def _engine(facts: Facts) -> Iterator[Finding]:
         summary = f"{_listed(cut)} cannot reach the engine: {cut[min(cut)]}"
         yield finding("engine_unreachable", summary, *sorted(cut))
     if facts.unread:
-        yield finding("unchecked", f"The doctor could not read {_listed(facts.unread)}: {min(facts.unread.values())}")
+        yield finding(
+            "unchecked", f"The doctor could not read {_listed(facts.unread)}: {min(facts.unread.values())}"
+        )
     for engine, durability in facts.engines.items():
         if durability < Durability.POWER_LOSS:
             loses = "a crash" if durability is Durability.NONE else "a power loss"
@@ -148,7 +152,9 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
         elif name in running:
             yield finding("node_restarted", f"{name} died or lost its lease {ago} ago, and is back", name)
         else:
-            yield finding("node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name)
+            yield finding(
+                "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name
+            )
 
 
 def _clocks(facts: Facts) -> Iterator[Finding]:
@@ -206,7 +212,13 @@ def _policies(facts: Facts) -> Iterator[Finding]:
 def _locks(facts: Facts) -> Iterator[Finding]:
     for deadlock in deadlocks(facts.locks):
         queue = deadlock.cycle[0][1]
-        yield finding("deadlock", f"There is a deadlock: {deadlock}", queue.name, kind=queue.kind, token=queue.holders[0].version)
+        yield finding(
+            "deadlock",
+            f"There is a deadlock: {deadlock}",
+            queue.name,
+            kind=queue.kind,
+            token=queue.holders[0].version,
+        )
     for queue in facts.locks:
         if queue.kind == "election" or not (holders := queue.holders):  # Leaders are meant to stay.
             continue
@@ -250,7 +262,9 @@ def _transactions(facts: Facts) -> Iterator[Finding]:
     for id_, each in facts.transactions.items():
         if each.error or facts.now - each.began >= _IN_DOUBT_S:
             summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
-            yield finding("in_doubt", f"{summary}: {each.error or f'it involves {_listed(each.branches)}'}", id_)
+            yield finding(
+                "in_doubt", f"{summary}: {each.error or f'it involves {_listed(each.branches)}'}", id_
+            )
 
 
 def _logs(facts: Facts) -> Iterator[Finding]:
@@ -259,8 +273,12 @@ def _logs(facts: Facts) -> Iterator[Finding]:
     if groups := [each for each in facts.errors if each.logger not in covered or not each.type]:
         worst = max(groups, key=lambda each: each.count)
         summary = f"{_counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
-        yield finding("errors", f"{summary}. {_counted(worst.count, 'time')} so far: {worst.message}", worst.id)
-    if dropped := {m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines}:
+        yield finding(
+            "errors", f"{summary}. {_counted(worst.count, 'time')} so far: {worst.message}", worst.id
+        )
+    if dropped := {
+        m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
+    }:
         summary = f"{_listed(dropped)} dropped {_counted(sum(dropped.values()), 'log line')}"
         yield finding("logs_dropped", summary, *sorted(dropped))
 

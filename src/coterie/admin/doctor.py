@@ -54,7 +54,9 @@ async def gather(runtime: Runtime) -> Facts:
     """Ask all nodes and read the engine, all at once and for a bounded time."""
     ports = runtime.ports
     guarantees = [port.guarantees for port in (ports.store, ports.log) if port is not None]
-    facts = Facts(ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees})
+    facts = Facts(
+        ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
+    )
 
     async def read(what: str, work: Awaitable[None]) -> None:
         try:
@@ -113,7 +115,9 @@ async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:
             letters.append((letter.group, dict(letter.stored.record.headers)["error"]))
     # A group that was removed from the program leaves its offsets behind, and falls behind for ever.
     wanted = {*runtime.app.declared(Subscription), *(s for each in facts.members for s in each.subscriptions)}
-    before = {g.group: g for g in (await facts_of(runtime, topic)).groups if f"{g.group}/{topic.name}" in wanted}
+    before = {
+        g.group: g for g in (await facts_of(runtime, topic)).groups if f"{g.group}/{topic.name}" in wanted
+    }
     after = before
     if any((group.oldest_s or 0) >= LAG_S for group in before.values()):
         await asyncio.sleep(TIMEOUT_S.get() / 3)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
-import re
 import click
+
 from .output import console, echo, json_line, on_terminal
 from .supervisor import Child
 

@@ -38,7 +38,11 @@ _MARGIN = " " * 10
 )
 @target
 @click.option(
-    "--ignore", multiple=True, type=click.Choice(sorted(CHECKS)), metavar="CHECK", help="Leave out this check."
+    "--ignore",
+    multiple=True,
+    type=click.Choice(sorted(CHECKS)),
+    metavar="CHECK",
+    help="Leave out this check.",
 )
 @click.option(
     "--fail-on",

@@ -60,7 +60,9 @@ def command(target: str, id_: str, since: float, json_: bool, **options: Any) ->
         echo(f"note:  {found.dropped:,} older groups had to make room for these", err=True)
     groups = [each for each in found.groups if id_ in {"", each.id, *each.requests, *each.traces}]
     if id_ and not groups:
-        raise NotFound(f"no error of the last {span(since)} has the id {id_!r}", hint=f"coterie errors {target}")
+        raise NotFound(
+            f"no error of the last {span(since)} has the id {id_!r}", hint=f"coterie errors {target}"
+        )
     if json_:
         print_json(msgspec.to_builtins(msgspec.structs.replace(found, groups=groups)))
     elif id_:
@@ -75,7 +77,14 @@ def command(target: str, id_: str, since: float, json_: bool, **options: Any) ->
 
 def _row(group: ErrorGroup) -> tuple[str, ...]:
     nodes = ", ".join(group.nodes) if len(group.nodes) < 3 else f"{len(group.nodes)} nodes"
-    return group.id, f"{group.count:,}", f"{span(time.time() - group.last)} ago", nodes, group.where, group.message
+    return (
+        group.id,
+        f"{group.count:,}",
+        f"{span(time.time() - group.last)} ago",
+        nodes,
+        group.where,
+        group.message,
+    )
 
 
 def _show(group: ErrorGroup, target: str) -> None:

@@ -42,16 +42,22 @@ def command(target: str, levels: str, for_s: float, node: str, json_: bool, **op
     """
     app, config, _ = load(target, options)
     if node and not levels:
-        raise InvalidArgument("--node needs the levels to set", hint=f"coterie log-level {target} debug --node {node}")
+        raise InvalidArgument(
+            "--node needs the levels to set", hint=f"coterie log-level {target} debug --node {node}"
+        )
 
     async def ask(runtime: Runtime) -> Levels:
         if not members_of(runtime):
             raise no_node(app, config, target)
-        return await (set_log_level(runtime, levels, for_s=for_s, node=node) if levels else log_levels(runtime))
+        return await (
+            set_log_level(runtime, levels, for_s=for_s, node=node) if levels else log_levels(runtime)
+        )
 
     found = with_runtime(app, config, ask)
     if json_:
         print_json(msgspec.to_builtins(found))
         return
     rows = [(each.node, each.levels, moment(each.until) if each.until else "") for each in found.nodes]
-    print_table(("node", "levels", "until (UTC)"), [*rows, *((name, "no answer", "") for name in found.silent)])
+    print_table(
+        ("node", "levels", "until (UTC)"), [*rows, *((name, "no answer", "") for name in found.silent)]
+    )

@@ -13,10 +13,10 @@ from typing import Any
 
 import click
 
-from ..telemetry.log_output import configure
 from ..app import App
 from ..errors import InvalidConfiguration
 from ..node import Node, NodeConfig
+from ..telemetry.log_output import configure
 from .options import Command, as_json, epilog, load, node_options, note_exposed, place_of, run_async, target
 from .output import echo, forget_reader, json_line
 

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from .output import on_terminal
 from ..app import App
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..node import NodeConfig, check_guarantees, open_engine
@@ -22,6 +21,7 @@ from ..runtime.addresses import parse_advertise
 from ..runtime.config import OPTIONS
 from .board import Board
 from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
+from .output import on_terminal
 from .supervisor import Child, Supervisor, node_arguments
 
 if TYPE_CHECKING:

@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-from ..telemetry.logs import unexpected
 from ..background import Background, cancel_and_wait, wait_at_most
 from ..context import CURRENT
 from ..errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
@@ -23,6 +22,7 @@ from ..ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ..runtime import Attempts, Execution, Journal, Startable, follow
 from ..runtime.names import quoted
 from ..telemetry.tracing import Span, entered
+from ..telemetry.logs import unexpected
 from .coordination import Coordination, bound
 from .cron import Schedule, due
 from .lease import Lease

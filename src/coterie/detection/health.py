@@ -104,7 +104,9 @@ class HealthBlock(Block):
         """Answer within `wait_s`. A probe that takes longer shows in the next answer."""
         received, now = self._clock.time(), self._clock.monotonic()
         peers = [each for each in self._membership.members if each.address and each.id != self.runtime.id]
-        if self._probing is None or (self._probing.done() and now - self._found_at > len(peers) / _PINGS_PER_S):
+        if self._probing is None or (
+            self._probing.done() and now - self._found_at > len(peers) / _PINGS_PER_S
+        ):
             self._probing = self._background.run("probing the engine and peers", lambda: self._probe(peers))
         await asyncio.wait({self._probing}, timeout=wait_s)
         return Health(
@@ -123,7 +125,7 @@ class HealthBlock(Block):
     async def _read(self) -> str:
         try:
             async with asyncio.timeout(_PROBE_TIMEOUT_S):
-                await self._membership.is_member(self.runtime.id)
+                await self._membership.membership.lease_of(self.runtime.id)
         except (CoterieError, TimeoutError) as error:
             return getattr(error, "message", f"no answer within {_PROBE_TIMEOUT_S:g} s")
         return ""

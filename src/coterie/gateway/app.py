@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..context import Metadata
-from ..errors import InvalidConfiguration, NotFound, Overloaded, TooLarge, most_similar
+from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
 from ..ports import Clock
 from ..ports.usage import Usage
 from ..runtime import Runtime
 from ..runtime.addresses import is_loopback
 from ..services.spec import MethodSpec
 from ..telemetry import Counter, Family, Histogram, gauge
+from ..telemetry.logs import logged_as
 from .access import OPEN_PATHS, Access
 from .backend import Backend
 from .config import LOOPBACK_HOSTS, GatewayConfig
@@ -279,8 +280,13 @@ class Gateway:
         found = problem_of(error, self._backend.errors)
         if found is not None:
             return found
-        identifier = self._backend.entropy.identifier()
-        logger.error("internal error %s while answering %s", identifier, path, exc_info=error)
+        if not (identifier := logged_as(error)):
+            logged = identifier is not None or (isinstance(error, RemoteError) and error.remote_traceback)
+            level, cause = (logging.WARNING, None) if logged else (logging.ERROR, error)
+            identifier = self._backend.entropy.identifier()
+            logger.log(
+                level, "internal error %s while answering %s: %s", identifier, path, error, exc_info=cause
+            )
         return internal_problem(identifier), []
 
     def _count(self, exchange: Exchange, method: MethodSpec | None, seconds: float) -> None:

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
-from ..repeats import Repeats
 from ..background import cancel_and_wait
 from ..errors import InvalidConfiguration
+from ..repeats import Repeats
 from .config import GatewayConfig
 
 __all__ = ["Https"]

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..telemetry.log_output import configure
 from ..context import CURRENT, Call
 from ..runtime import NodeConfig
 from ..runtime.config import resolve
 from ..services import ServiceDeclarations
+from ..telemetry.log_output import configure
 from .node import Node
 
 if TYPE_CHECKING:

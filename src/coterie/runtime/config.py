@@ -16,11 +16,11 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..telemetry.logs import parse_levels
 from ..engines import DEFAULT_URL, all_engines, find_engine
 from ..errors import InvalidConfiguration, most_similar
 from ..ports import mask_url
 from ..ports.engine import RotatingUrl
+from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
 
 if TYPE_CHECKING:

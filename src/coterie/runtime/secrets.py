@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from ..telemetry.logs import conceal
 from ..errors import InvalidConfiguration
+from ..telemetry.logs import conceal
 
 __all__ = ["Secret"]
 

@@ -15,9 +15,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from ..repeats import Repeats
 from ..background import Background
 from ..errors import CoterieError, RateLimited, TooLarge
+from ..repeats import Repeats
 from ..resilience.rate import Gcra, Rate
 from ..resilience.shared_rate import RateBinding, RateLimit
 from ..runtime import Block, Runtime

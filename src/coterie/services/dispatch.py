@@ -11,8 +11,6 @@ from typing import Any
 
 import msgspec
 
-from .outcomes import log_undeclared
-from ..telemetry.logs import was_logged
 from ..codec import UNREADABLE, Buffer
 from ..context import CURRENT, Call, Metadata
 from ..errors import (
@@ -31,9 +29,10 @@ from ..resilience import Limiter, Priority
 from ..resilience.stepping import within
 from ..runtime import Control, Execution, Operations, PolicyEvent, PolicyEventKind
 from ..telemetry import LATENCY_BUCKETS_S, Family
+from ..telemetry.logs import logged_as
 from .admission import Admissions
 from .ledger import ReplyLedger
-from .outcomes import StreamCutoff, correct_outcome, too_late
+from .outcomes import StreamCutoff, correct_outcome, log_undeclared, too_late
 from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import MethodStatistics, call_families
@@ -354,7 +353,7 @@ class Dispatcher:
 
     def _failure(self, error: BaseException) -> Failure:
         """Return `error` as it is sent to another process; log it if it arose outside of a method."""
-        if not was_logged(error):
+        if logged_as(error) is None:
             log_undeclared(error, self._errors, "a request", Call(self._node, self._bindings))
         return self._errors.to_failure(error)
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable
 from typing import Any
 
-import logging
-from ..ports.wire import Failure
-from ..telemetry.logs import mark_logged
 from ..context import CURRENT, Call
 from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ..ports.wire import Failure
 from ..resilience.stepping import within
+from ..telemetry.logs import mark_logged
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
@@ -77,9 +77,9 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
     token = CURRENT.set(call)  # A stream fails in the context of its reader.
     try:
         _log.error("%s failed: %s: %s", target, type(error).__name__, error, exc_info=error)
+        mark_logged(error)
     finally:
         CURRENT.reset(token)
-    mark_logged(error)
 
 
 def _came_through_a_handle(error: Exception) -> bool:

@@ -55,7 +55,9 @@ class LogFormatter(logging.Formatter):
         return line + "".join(f"\n  | {_escaped(each)}" for each in trace.split("\n") if trace)
 
     def _paint(self, text: str, colour: str) -> str:
-        return f"\x1b[{colour}m{_escaped(text)}\x1b[0m" if colour and self._form == "color" else _escaped(text)
+        return (
+            f"\x1b[{colour}m{_escaped(text)}\x1b[0m" if colour and self._form == "color" else _escaped(text)
+        )
 
     def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
         second = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))

@@ -24,13 +24,13 @@ __all__ = [
     "add_context",
     "conceal",
     "exception_of",
+    "logged_as",
     "mark_logged",
     "origin",
     "parse_levels",
     "redact",
     "traceback_of",
     "unexpected",
-    "was_logged",
 ]
 
 MAX_GROUPS = 200
@@ -87,12 +87,13 @@ def unexpected(error: BaseException) -> BaseException | None:
 
 def mark_logged(error: BaseException) -> None:
     """Note that `error` is in the log, for the layers that it passes on its way to the caller."""
-    vars(error)["_coterie_logged"] = True
+    ids = trace_ids()
+    vars(error)["_coterie_logged"] = ids.request_id if ids else ""
 
 
-def was_logged(error: BaseException) -> bool:
-    """Return whether this process has logged `error`, or the exception that it stands for."""
-    return hasattr(error.__cause__ if isinstance(error, RemoteError) else error, "_coterie_logged")
+def logged_as(error: BaseException) -> str | None:
+    """Return the request id, perhaps empty, under which this process has logged `error`, or None."""
+    return getattr(error.__cause__ if isinstance(error, RemoteError) else error, "_coterie_logged", None)
 
 
 def exception_of(record: logging.LogRecord) -> BaseException | None:

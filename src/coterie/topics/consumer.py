@@ -18,10 +18,10 @@ from typing import NoReturn
 
 import msgspec
 
-from ..telemetry.logs import unexpected
 from ..background import Background
 from ..errors import Conflict, CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
+from ..telemetry.logs import unexpected
 from .checkpoints import Checkpoint, EventExecution
 from .delegation import delegate
 from .fetching import Fetcher

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..telemetry.logs import unexpected
 from ..codec import UNREADABLE
 from ..context import CURRENT, Call, Metadata, Principal
 from ..errors import InvalidArgument, Outcome, Unavailable
@@ -22,6 +21,7 @@ from ..ports.store import Put
 from ..runtime import Operation, Runtime
 from ..telemetry import Counter, Meter
 from ..telemetry.tracing import UNTRACED, Span, Tracer
+from ..telemetry.logs import unexpected
 from .events import OMITTED, RESERVED, encode, event_of
 from .subscription import Subscription
 from .tracing import processing

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..telemetry.logs import unexpected
 from ..codec import UNENCODABLE
 from ..context import CURRENT, Call
 from ..errors import (
@@ -32,6 +31,7 @@ from ..resilience.stepping import within
 from ..runtime import GlobalTransactions, Record, SelfRecording, read_all
 from ..runtime.tenancy import tenant_prefix
 from ..telemetry.tracing import UNTRACED, Span
+from ..telemetry.logs import unexpected
 from .body import PlayedBody, Stuck
 from .ownership import SILENT, OwnedRun, is_cancelled
 from .player import Continued, JournalOver, Left, Lost, Player

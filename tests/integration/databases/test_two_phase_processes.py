@@ -12,6 +12,7 @@ from typing import Any
 
 import money
 import pytest
+from coterie.admin.doctor import doctor
 from money import ALL, Accounts, Robbed, app, purse, save, saving
 from test_two_phase_misuse import ended_by_hand
 
@@ -70,7 +71,7 @@ async def test_a_command_shows_what_is_in_doubt(
         out, _ = await process.communicate()
         return json.loads(out) if "--json" in words else out.decode()
 
-    async with Cluster(app, nodes=1, engine=url):
+    async with Cluster(app, nodes=1, engine=url) as cluster:
         await outside.reset()
         assert await in_doubt(PROGRAM) == "Nothing is in doubt.\n"
         with monkeypatch.context() as patch:
@@ -80,6 +81,8 @@ async def test_a_command_shows_what_is_in_doubt(
         [stuck] = (await in_doubt(PROGRAM, "--json"))["transactions"]
         assert (stuck["name"], stuck["commit"], list(stuck["branches"])) == ("save", True, ["bank", "vault"])
         assert "'bank' has rolled it back" in await in_doubt(PROGRAM)
+        findings = (await doctor(cluster.nodes[0].runtime)).findings
+        assert [each.subjects for each in findings if each.check == "in_doubt"] == [(stuck["id"],)]
         assert "is forgotten" in await in_doubt("forget", PROGRAM, stuck["id"])
         for statement in (
             "BEGIN",

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from coterie.admin.doctor import doctor
 from msgspec.structs import replace
 
 from coterie import App
@@ -166,6 +167,7 @@ async def test_an_outdated_issuer_is_silent_and_the_status_says_so(
     await warning(node, "renewal failed: no issuer answered")
     await warning(node, "less than a quarter of its lifetime")
     await warning(site.issuer, "is outdated")
+    assert ("certificate", ("old",)) in [(f.check, f.subjects) for f in (await doctor(node.runtime)).findings]
 
 
 async def test_a_root_near_its_end_is_reported_and_not_outlived(site: Site) -> None:

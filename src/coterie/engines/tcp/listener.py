@@ -6,15 +6,14 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Iterable
-from math import inf
 from pathlib import Path
 from typing import Any
 
-from ...repeats import Repeats
 from ...errors import Outcome, Overloaded, PermissionDenied, Unavailable
 from ...forks import keep_from_children, return_to_children
 from ...ports.usage import Usage
 from ...ports.wire import Handlers
+from ...repeats import Repeats
 from ..common.answering import Answering, CallListener
 from ..common.steps import Steps
 from ._handshake import ListenerHandshake
