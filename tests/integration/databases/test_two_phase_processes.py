@@ -12,11 +12,11 @@ from typing import Any
 
 import money
 import pytest
-from coterie.admin.doctor import doctor
 from money import ALL, Accounts, Robbed, app, purse, save, saving
 from test_two_phase_misuse import ended_by_hand
 
 from coterie import HeuristicOutcome
+from coterie.admin.doctor import doctor
 from coterie.testing import Cluster
 
 pytestmark = [

@@ -18,6 +18,7 @@ import pytest
 
 from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
 from coterie.admin.checks import CHECKS
+from coterie.admin.cluster import members_of
 from coterie.admin.diagnosis import Facts, Finding, diagnose, finding
 from coterie.admin.doctor import doctor
 from coterie.background import cancel_and_wait
@@ -26,7 +27,6 @@ from coterie.detection import DetectionBlock
 from coterie.engines.system import SystemClock
 from coterie.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, connect
-from coterie.admin.cluster import members_of
 from coterie.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.runtime import Runtime
 from coterie.testing import Cluster

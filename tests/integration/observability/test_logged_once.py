@@ -111,7 +111,9 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
         await step(work, 1, retry=twice)
 
     declare: dict[str, Any] = {
-        "handler": events.subscribe(group="group", retry=twice), "job": own.every(0.1), "leader": own.leader("boss"),
+        "handler": events.subscribe(group="group", retry=twice),
+        "job": own.every(0.1),
+        "leader": own.leader("boss"),
     }
     declare.get(way, id)(work)
     async with Cluster(own, nodes=2, lease_s=60):

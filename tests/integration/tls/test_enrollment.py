@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from coterie.admin.doctor import doctor
 from msgspec.structs import replace
 
 from coterie import App
+from coterie.admin.doctor import doctor
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidArgument, InvalidConfiguration, PermissionDenied, Unavailable
 from coterie.node import Node, NodeConfig

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App
-from coterie.errors import InvalidConfiguration
 from coterie.context import CURRENT, Call, Metadata, Principal
+from coterie.errors import InvalidConfiguration
 from coterie.repeats import Repeats
 from coterie.runtime.config import resolve
 from coterie.telemetry.log_output import LogFormatter, LogHandler
