@@ -126,7 +126,7 @@ async def test_errors_have_their_status(
 async def test_an_undeclared_error_is_logged_and_not_told(
     client: httpx.AsyncClient, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:
-    with caplog.at_level(logging.ERROR, logger="coterie.gateway"):
+    with caplog.at_level(logging.WARNING, logger="coterie.gateway"):
         reply = await client.post("/Shop/fail", json={"how": how})
     assert reply.status_code == 500
     assert b"hunter2" not in reply.content
