@@ -21,8 +21,8 @@ from ..errors import Conflict, CoterieError, InvalidArgument, InvalidConfigurati
 from ..ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ..runtime import Attempts, Execution, Journal, Startable, follow
 from ..runtime.names import quoted
-from ..telemetry.tracing import Span, entered
 from ..telemetry.logs import unexpected
+from ..telemetry.tracing import Span, entered
 from .coordination import Coordination, bound
 from .cron import Schedule, due
 from .lease import Lease

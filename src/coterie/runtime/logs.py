@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ..telemetry import Family, Sample
+from ..telemetry import Family, counter
 from ..telemetry.log_output import LogHandler
 from ..telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
 from .block import Block
@@ -94,8 +94,5 @@ class LogBlock(Block):
         self._restore()
 
     def collect(self) -> Iterable[Family]:
-        for name, text, value in (
-            ("coterie_log_errors_total", "Errors and exceptions that were logged.", self._groups.total),
-            ("coterie_log_dropped_total", "Lines that the log sink did not take.", LogHandler.dropped),
-        ):
-            yield Family(name=name, kind="counter", help=text, samples=(Sample((), value),))
+        yield counter("coterie_log_errors_total", "Errors that were logged.", self._groups.total)
+        yield counter("coterie_log_dropped_total", "Lines that the sink did not take.", LogHandler.dropped)

@@ -20,8 +20,8 @@ from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Operation, Runtime
 from ..telemetry import Counter, Meter
-from ..telemetry.tracing import UNTRACED, Span, Tracer
 from ..telemetry.logs import unexpected
+from ..telemetry.tracing import UNTRACED, Span, Tracer
 from .events import OMITTED, RESERVED, encode, event_of
 from .subscription import Subscription
 from .tracing import processing

@@ -30,8 +30,8 @@ from ..resilience import Retry
 from ..resilience.stepping import within
 from ..runtime import GlobalTransactions, Record, SelfRecording, read_all
 from ..runtime.tenancy import tenant_prefix
-from ..telemetry.tracing import UNTRACED, Span
 from ..telemetry.logs import unexpected
+from ..telemetry.tracing import UNTRACED, Span
 from .body import PlayedBody, Stuck
 from .ownership import SILENT, OwnedRun, is_cancelled
 from .player import Continued, JournalOver, Left, Lost, Player
