@@ -10,6 +10,7 @@ import shlex
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ import click
 from ..app import App
 from ..engines.system import SystemEntropy
 from ..errors import AlreadyExists, Conflict, InvalidArgument
+from ..membership import MembershipBlock
 from ..node import NodeConfig
 from ..security.pki.credentials import CHAIN_FILE, DEFAULT_CLUSTER, node_identity, utc
 from .options import (
@@ -33,6 +35,7 @@ from .options import (
     engine_options,
     epilog,
     load,
+    place_of,
     seconds,
     target,
     with_runtime,
@@ -86,6 +89,17 @@ def _authority(app: App, config: NodeConfig) -> Authority:
     from ..security.pki.authority import Authority
 
     return Authority.load(config.ca_file(app.name))
+
+
+def _trust_domain(app: App, config: NodeConfig) -> str:
+    """Return the CA's trust domain. Any host knows it, so revoking does not depend on reaching an issuer."""
+    from ..security.pki.certificates import ROOT_PREFIX, parse_pem
+
+    with suppress(OSError, ValueError):
+        own = parse_pem((config.certificate_directory(app.name) / CHAIN_FILE).read_bytes())
+        if own.issuer.startswith(ROOT_PREFIX) and not config.ca_file(app.name).exists():
+            return own.identity.split("/")[2]
+    return _authority(app, config).cluster
 
 
 def with_enrollment(app: App, config: NodeConfig, body: Callable[[Enrollment], Awaitable[T]]) -> T:
@@ -200,7 +214,11 @@ def revoke(target: str, given: str, json_: bool, **options: Any) -> None:
     from ..security.pki.authority import JoinToken
 
     app, config, _ = load(target, options)
-    id_ = given if re.fullmatch(r"[0-9a-f]{16}", given) else JoinToken.parse(given).claims.id
+    id_ = JoinToken.parse(given).claims.id if given.startswith("cj1_") else given
+    if not re.fullmatch(r"[0-9a-f]{16}", id_):
+        raise InvalidArgument(
+            "that is neither a join token nor its id", hint="`coterie ca deny` revokes a host"
+        )
     always_audit(id=id_)
     with_enrollment(app, config, lambda here: here.revoke(id_))
     joined = f"coterie audit {shlex.quote(target)} --who token:{id_}"
@@ -217,10 +235,24 @@ def deny(target: str, name: str, undo: bool, exact: bool, json_: bool, **options
 
     app, config, _ = load(target, options)
     if not exact and "://" not in name:
-        name = node_identity(_authority(app, config).cluster, app.name, check_name(name))
-    with_enrollment(app, config, lambda here: here.deny(name, undo=undo))
+        name = node_identity(_trust_domain(app, config), app.name, check_name(name))
+
+    async def record(here: Enrollment) -> list[str]:
+        members = here.runtime.block(MembershipBlock).members
+        running = sorted({each.identity for each in members if each.identity})
+        await here.deny(name, undo=undo)
+        return running
+
+    running, warning = with_enrollment(app, config, record), ""
+    # A typo or a wrong engine must not look like a revocation.
+    if not running:
+        warning = f"no node with a certificate runs on {place_of(app, config)}; is it the right --engine?"
+    elif not (undo or exact or name in running):
+        warning = f"no running node has this identity; check the name. They have: {', '.join(running[:10])}"
     text = "is accepted again." if undo else "is denied. If it was stolen, change the engine's password too."
-    _report(json_, f"{name} {text}", identity=name, denied=not undo)
+    _report(json_, f"{name} {text}", identity=name, denied=not undo, warning=warning)
+    if warning and not json_:
+        echo(f"warning: {warning}", err=True)
 
 
 @_subcommand("coterie ca roll shop:app", "coterie ca roll shop:app --finish")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from coterie import App
 from coterie.admin.doctor import doctor
+from coterie.cli import main
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidArgument, InvalidConfiguration, PermissionDenied, Unavailable
 from coterie.node import Node, NodeConfig
@@ -132,6 +134,20 @@ async def test_a_token_works_only_while_it_is_listed(site: Site) -> None:
     for each in (token, site.authority.token("shop", "*", 1, time.time() + DAY, ENTROPY)):
         with pytest.raises(PermissionDenied, match="revoked"):
             await site.join(each, "web-2")
+
+
+async def test_any_host_can_deny_and_learns_when_it_hit_nobody(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def deny(name: str, data: Path) -> Any:
+        options = ["--data", str(data), "--certificates", str(site.issue("laptop").directory), "--json"]
+        await asyncio.to_thread(main, ["ca", "deny", "shop", name, *options])
+        return json.loads(capsys.readouterr().out)["warning"]
+
+    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: app)
+    assert "check the name" in await deny("isuer", site.directory)
+    assert "the right --engine" in await deny("issuer", site.directory / "elsewhere")
+    assert not await deny("issuer", site.directory)
 
 
 async def test_bad_renewals(site: Site) -> None:

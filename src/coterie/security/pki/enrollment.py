@@ -102,6 +102,7 @@ class Enrollment:
     """The CA's entries in the Store of one app."""
 
     def __init__(self, runtime: Runtime) -> None:
+        self.runtime: Runtime = runtime
         self.audit: AuditLog = AuditLog(runtime)
         self._store = runtime.ports.store
         self._app = runtime.app.name
