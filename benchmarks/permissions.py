@@ -18,7 +18,6 @@ import msgspec
 
 from coterie import App, Principal, Role, allow
 from coterie.context import Call, Metadata
-from coterie.runtime import Operations
 from coterie.security.permissions import Permissions
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
@@ -52,9 +51,7 @@ def run(quick: bool = False) -> list[Row]:
     app.restrict("read", "own", allow("map0:read", when=lambda question: question.key == "key"))
 
     def hook() -> Callable[..., None]:
-        operations = Operations()
-        operations.authorizer = Permissions(app).authorize
-        return operations.authorize
+        return Permissions(app).authorize  # A node installs it as `Operations.authorize`.
 
     rounds, repeats = (3, 10) if quick else (15, 100)
     candidates: dict[str, Callable[[], Sample]] = {

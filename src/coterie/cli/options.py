@@ -286,7 +286,7 @@ async def connected(
                 connecting = connect(app, config=config, timeout_s=timeout_s)
                 connection = await stack.enter_async_context(connecting)
                 runtime = connection.runtime
-                await audit_command(runtime.ports.store, app.name, create=bool(runtime.operations.authorizer))
+                await audit_command(runtime.ports.store, app.name, create=runtime.operations.has_rules)
         except TimeoutError:
             raise Unavailable(
                 f"{place_of(app, config)} does not answer",

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..context import Principal
+from ..context import Call, Metadata, Principal
 from ..errors import Conflict, InvalidConfiguration, PermissionDenied
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Runtime
@@ -111,7 +111,7 @@ class AuthenticatingAccess(Access):
             if who is not None:
                 permissions.check(who, action, target)
             if key is not None:
-                permissions.authorize(who, action, target, key)
+                permissions.authorize(action, target, key, call=Call("", {}, None, Metadata(principal=who)))
         except PermissionDenied:
             if who is not ANONYMOUS:
                 raise

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
 from ..context import CURRENT, Call
 from ..errors import CoterieError, Outcome
@@ -211,6 +211,23 @@ class _SpanObserver(Observer):
 ObserverT = TypeVar("ObserverT", bound=Observer)
 
 
+class Authorize(Protocol):
+    """Raises `PermissionDenied` if a rule forbids an action in `call`, by default the current one."""
+
+    def __call__(
+        self,
+        action: Action,
+        target: str,
+        key: str = "",
+        arguments: Callable[[], Mapping[str, Any]] = dict,
+        call: Call | None = None,
+        /,
+    ) -> None: ...
+
+
+def _allow_all(*_: object) -> None: ...
+
+
 class Operations:
     """Tells the observers of one node what happens on it. `time` is the node's monotonic clock."""
 
@@ -218,8 +235,10 @@ class Operations:
         self._observers: tuple[Observer, ...] = ()
         self._by_kind: dict[Kind, tuple[Observer, ...]] = dict.fromkeys(KINDS, ())
         self._time = time
-        self.authorizer: Callable[..., None] | None = None
-        """`Permissions.authorize`, if the app has rules. Hot paths skip `authorize` while it is None."""
+        self.authorize: Authorize = _allow_all
+        """`Permissions.authorize`, if the app has rules."""
+        self.has_rules: bool = False
+        """Hot paths skip `authorize` without rules."""
         self.tracer: Tracer | None = None
         """None if tracing is off."""
         self.attempts: bool = False
@@ -238,19 +257,6 @@ class Operations:
     def observed(self, kind: Kind) -> bool:
         """Return whether anybody observes operations of this kind."""
         return bool(self._by_kind[kind])
-
-    def authorize(
-        self,
-        action: Action,
-        target: str,
-        key: str = "",
-        arguments: Callable[[], Mapping[str, Any]] = dict,
-        call: Call | None = None,
-    ) -> None:
-        """Raise `PermissionDenied` if a rule forbids this in `call`, by default the current one."""
-        if (authorizer := self.authorizer) is not None:
-            metadata = (call or CURRENT.get()).metadata
-            authorizer(metadata and metadata.principal, action, target, key, arguments)
 
     def begin(self, kind: Kind, name: str, subject: Any = None) -> Operation:
         """Return the operation that now begins, to be used with `with`."""

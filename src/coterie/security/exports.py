@@ -175,7 +175,9 @@ class _Guard:
             metadata = self._tracer.admit(metadata, "other apps")
         if metadata.principal is not None:
             who = self._for_tenant(who, metadata.principal.tenant)
-        request.target, request.metadata = target, msgspec.structs.replace(metadata, principal=who)
+        request.target = target
+        # A request id is free text that would appear in this app's logs.
+        request.metadata = msgspec.structs.replace(metadata, principal=who, request_id=None)
         return True
 
     def _for_tenant(self, who: Principal, tenant: str) -> Principal:

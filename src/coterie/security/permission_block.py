@@ -41,7 +41,8 @@ class PermissionBlock(Block):
         self.permissions: Permissions = Permissions(runtime.app, self)
         self.audit: AuditLog = AuditLog(runtime)
         runtime.bindings[Permissions] = self.permissions
-        runtime.operations.authorizer = self.permissions.authorize
+        runtime.operations.authorize = self.permissions.authorize
+        runtime.operations.has_rules = True
         self._pending: list[AuditEvent] = []
         self._repeats: dict[tuple[str, str, str, str], int] = {}
         """How often each denial of this minute was repeated after it was recorded."""
@@ -105,6 +106,8 @@ class PermissionBlock(Block):
         if not self.runtime.node:
             return
         head = await self.audit.head()
+        if self._seen is None and head != START:  # This vouches for what was written while no node ran.
+            _log.info("%s []", head)
         seen = self._seen = self._seen or head
         # A backdated link would let its writer pass off the deletion of all earlier ones as trimming.
         backdated = self.runtime.ports.clock.time() - MIN_AUDIT_S / 2

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from fnmatch import translate
 from typing import Any, NoReturn, Protocol, TypeAlias, get_args
 
-from ..context import Principal
+from ..context import CURRENT, Call, Principal
 from ..errors import InvalidConfiguration, PermissionDenied, most_similar
 from ..runtime.declarations import Declarations
 from ..runtime.rules import ANYONE, MEMBERS, Action, Grant, Question, Role, Rule
@@ -94,16 +94,18 @@ class Permissions:
 
     def authorize(
         self,
-        who: Principal | None,
         action: Action,
         target: str,
         key: str = "",
         arguments: Callable[[], Mapping[str, Any]] = dict,
+        call: Call | None = None,
     ) -> None:
-        """Raise `PermissionDenied` if a rule forbids the app's code to do this for `who`."""
+        """Raise `PermissionDenied` if a rule forbids this in `call`, by default the current one."""
         rule = self._by_action[action].get(target)
         if rule is None:
             return
+        metadata = (call or CURRENT.get()).metadata
+        who = None if metadata is None else metadata.principal
         if who is not None and who.kind != "node":
             cached, held = self._cache.get(who.name, _MISS)  # As `_held_by`, without the call.
             if (held if cached == who else self._held_by(who)).isdisjoint(

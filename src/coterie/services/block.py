@@ -137,7 +137,7 @@ class ServiceBlock(Block):
     async def prepare(self) -> None:
         runtime, services = self.runtime, self.app.services
         instances = {name: await self._instance(spec) for name, spec in services.items()}
-        observed = runtime.operations.observed("serve") or runtime.operations.authorizer is not None
+        observed = runtime.operations.observed("serve") or runtime.operations.has_rules
         observed = observed or "tenants" in self.app.features
         self.dispatcher = (ObservedDispatcher if observed else Dispatcher)(
             runtime.name,

@@ -127,7 +127,7 @@ class StrongMap(Generic[V]):
         # A put is so quick that each function call shows. So what most of them do not need is left out here.
         binding = self._binding()
         stored = binding.prefix + key if type(key) is str and key else self.locate(key)[1]
-        if binding.operations.authorizer is not None:
+        if binding.operations.has_rules:
             binding.operations.authorize("write", self.name, key)
         checked = value if type(value) is self._plain else self._validate(value)
         try:
@@ -326,7 +326,7 @@ class StrongMap(Generic[V]):
         if not isinstance(given, str) or not given:
             raise InvalidArgument(f"a key of the map {self.name!r} must be a non-empty str, not {key!r}")
         binding = self._binding()
-        if binding.operations.authorizer is not None:
+        if binding.operations.has_rules:
             binding.operations.authorize(action, self.name, key)
         return binding, binding.prefix + key
 

@@ -178,7 +178,7 @@ class Topic(Generic[E]):
         except Pending:
             outgoing = await when_ready(self.outgoing, event, key, headers)
         publisher = self.binding()
-        if publisher.operations.authorizer is not None:
+        if publisher.operations.has_rules:
             self._authorized(outgoing)
         # Even in a shared topic, a tenant must not suppress another's event by using its id first.
         id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
@@ -192,7 +192,7 @@ class Topic(Generic[E]):
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
         await self.format.prepare()
         publisher, records = self.binding(), map(self.outgoing, events)
-        if publisher.operations.authorizer is not None:
+        if publisher.operations.has_rules:
             records = map(self._authorized, records)
         with producing("send", self.name) or UNTRACED as span:
             await publisher.sender.publish_many(

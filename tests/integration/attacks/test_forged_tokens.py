@@ -265,7 +265,7 @@ ROTATION, KEYS = test_keys_rotate_and_the_issuer_may_be_away, test_api_keys_and_
         (ROTATION, Issuer._refresh, "self._verified.clear()", "pass"),
         (ROTATION, Issuer.authenticate, "found[1] <= self._clock.time()", "False"),
         (KEYS, ApiKeys.verify, "_digest(text)", "key.digest"),
-        (KEYS, AuthenticatingAccess.authorize, "permissions.check(", "permissions.authorize("),
+        (KEYS, AuthenticatingAccess.authorize, "permissions.check(", "("),
         (test_topics_and_tickets_obey_the_rule, AuthenticatingAccess.ticket_keys, "self._ticket_key + ", ""),
     ],
 )

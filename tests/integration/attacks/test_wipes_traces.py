@@ -84,6 +84,16 @@ async def test_nodes_trim_by_age_and_a_day_at_a_time(tmp_path: Path, monkeypatch
             await log.verify([expired])
 
 
+async def test_a_starting_node_logs_a_checkpoint(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "coterie.audit")
+    async with app.connect(engine := f"sqlite:///{tmp_path}/shop.db") as connection:
+        await write_aged(log := AuditLog(connection.runtime), 0)
+        head = await log.head()
+    async with served(engine=engine) as (node, _):
+        await audited(node)
+    assert str(head) in caplog.text
+
+
 async def test_a_backdated_link_raises_the_alarm() -> None:
     async with served() as (node, _):
         await audited(node)
