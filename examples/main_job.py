@@ -1,7 +1,7 @@
 """The main job: three nodes of the shop, one of them killed in the middle, and the books must balance.
 
     make run                    all of it; exits with 0 only if each order was sold and shipped once
-    make run ARGS=--serve       the same, and the shop stays open for you to play with
+    make run ARGS=--serve       the same; then the shop reopens with steady traffic, to watch in the console
     make run ENGINE=etcd        on three members of etcd, whose leader is killed as well; or ENGINE=nats
     make run ENGINE=etcd+nats   state on etcd, events on NATS; or postgres+kafka, postgres+rabbitmq
     make run ENGINE=postgres    on a PostgreSQL server that is killed and started again; or ENGINE=redis
@@ -19,12 +19,14 @@ import contextlib
 import json
 import os
 import random
+import shlex
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,9 +36,12 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
 from coterie.engines import find_engine, keeps_events
+from coterie.ports import mask_url
 from coterie.testing import lab
+from coterie.testing.lab.linux import die_with_parent
 
 SHOP = Path(__file__).with_name("shop.py")
+BUSY_SHOP = SHOP.with_name("busy_shop.py")
 ARTICLES = ("tea", "coffee", "cocoa", "sugar", "milk")
 SHIPPING_S = 60.0
 """How long shipping may stand still before the job reports the missing parcels."""
@@ -59,16 +64,20 @@ class ShopNode:
     def pid(self) -> int:
         return self.process.pid if self.process else 0
 
+    @property
+    def settings(self) -> dict[str, str]:
+        """Where the data is, as environment variables: passwords in URLs do not belong on a command line."""
+        names = [f"COTERIE_{option.removeprefix('--').upper()}" for option in self.engine[::2]]
+        return {"COTERIE_DATA": str(self.directory), **dict(zip(names, self.engine[1::2], strict=True))}
+
     async def start(self, retries: int = 0) -> None:
         """Start the node and return when it serves. Retry, like a supervisor, if an engine is unavailable."""
         began = time.monotonic()
-        options = ("--name", self.name, "--http", "127.0.0.1:0", "--data", str(self.directory))
-        # URLs may hold passwords, which do not belong on a command line.
-        names = [f"COTERIE_{option.removeprefix('--').upper()}" for option in self.engine[::2]]
+        options = ("--name", self.name, "--http", "127.0.0.1:0")
         # The node ends when its input does, so nothing is left over even if this job is killed.
         self.process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "coterie", "run", self.program, "--json", "--until-eof", *options),
-            env=os.environ | dict(zip(names, self.engine[1::2], strict=True)),
+            env=os.environ | self.settings,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )
@@ -408,6 +417,7 @@ async def main(arguments: argparse.Namespace) -> int:
             console.print(
                 f"  {node.name}  [cyan]{node.url}[/]  pid {node.pid}, ready after {node.ready_after_s:.2f} s"
             )
+        console.print(f"  console [cyan]{nodes[1].url}/console/[/]")  # That node is not killed.
         began = time.monotonic()
         ledger = await trade(nodes, engines, arguments)
         took_s = time.monotonic() - began
@@ -418,23 +428,58 @@ async def main(arguments: argparse.Namespace) -> int:
             complaints.append(f"{len(ledger.gave_up)} orders never got an answer")
         report(ledger, books[0], complaints, took_s)
         if arguments.serve:
-            await serve(nodes)
+            await asyncio.gather(*(node.stop() for node in nodes))
+            await serve(nodes[0].settings, chaos=":" not in arguments.engine)
     return 1 if complaints else 0
 
 
-async def serve(nodes: list[ShopNode]) -> None:
-    """Keep the shop open until Ctrl-C or SIGTERM."""
-    stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    console.print("\n[bold]The shop stays open.[/] Try, in another terminal:")
-    console.print(f"  curl {nodes[0].url}/Shop/books -X POST", soft_wrap=True)
-    console.print(
-        f'  curl {nodes[1].url}/Shop/restock --json \'{{"sku": "tea", "quantity": 5}}\'', soft_wrap=True
+async def serve(settings: dict[str, str], *, chaos: bool) -> None:
+    """Run the busy shop on the same data until Ctrl-C or SIGTERM. `coterie up` restarts nodes that die."""
+    program = os.path.relpath(BUSY_SHOP)
+    options = ["--json", "--http", "127.0.0.1:0", "--zones", "a,b,c", *(["--chaos"] if chaos else [])]
+    up = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "coterie", "up", program, *options),
+        env=os.environ | settings,
+        stdout=asyncio.subprocess.PIPE,
+        limit=2**20,
+        start_new_session=True,
+        preexec_fn=partial(die_with_parent, os.getpid()),
     )
-    console.print(f'  curl -N {nodes[2].url}/Shop/follow --json \'{{"sku": "tea"}}\'', soft_wrap=True)
-    console.print(f"  kill -9 {nodes[1].pid}     # and ask the others\nCtrl-C ends it.", soft_wrap=True)
-    await stop.wait()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, up.terminate)
+    assert up.stdout is not None
+    ready: dict[str, Any] = {}
+    async for line in up.stdout:
+        match event := json.loads(line):
+            case {"error": {"message": message}} | {"event": "error", "message": message}:
+                console.print(f"error: {message}", markup=False)
+            case {"event": "died", "node": name, "reason": reason}:
+                console.print(f"  [red]{name} died[/]: {reason}")
+            case {"event": "ready", "node": name} if name in ready:
+                console.print(f"  [green]{name} is back[/] (pid {event['pid']})")
+            case {"event": "ready", "node": name}:
+                ready[name] = event
+                if len(ready) == 3:
+                    invite(program, settings, ready)
+    if await up.wait():
+        raise SystemExit("the shop did not stay open")
+
+
+def invite(program: str, settings: dict[str, str], ready: dict[str, Any]) -> None:
+    """Say where the console is, and what to try."""
+    first, second, third = (ready[name] for name in sorted(ready))
+    exports = " ".join(f"{name}={shlex.quote(mask_url(value))}" for name, value in settings.items())
+    console.print(
+        f"\n[bold]The shop has reopened, and is busy.[/] Watch it at [cyan]{first['console']}[/]",
+        "A parked run and a dead letter will need you soon. Or try, in another terminal:",
+        f"  export {exports}",
+        f"  coterie workflows {program}",
+        f"""  curl -N {third["http"]}/Shop/follow --json '{{"sku": "tea"}}'""",
+        f"  kill -9 {second['pid']}     # it comes back",
+        "Ctrl-C ends it.",
+        sep="\n",
+        soft_wrap=True,
+    )
 
 
 def parse() -> argparse.Namespace:

@@ -10,8 +10,8 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 import tomllib
-import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -42,9 +42,9 @@ def main_job(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(**how(*arguments, cwd=cwd), capture_output=True, check=False)
 
 
-def ask(line: str, *, instead_of: str = "", at: str = "") -> str:
+def ask(line: str) -> str:
     """Do what a `curl` line does, and return the first line of the answer."""
-    words = shlex.split(line.replace(instead_of, at))
+    words = shlex.split(line)
     url = next(word for word in words if word.startswith("http"))
     body = words[words.index("--json") + 1] if "--json" in words else ""
     request = urllib.request.Request(url, body.encode(), {"content-type": "application/json"}, method="POST")
@@ -79,17 +79,20 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
             line = job.stdout.readline()
             assert line, printed
             printed.append(line.strip())
-        books, restock, follow, kill, _ = printed[-5:]
-        left = json.loads(ask(books))["left"]
-        assert json.loads(ask(restock)) >= 5
-        assert json.loads(ask(books))["left"] == left + 5
+        follow, kill, _ = printed[-3:]
+        console = re.findall(r"http://\S+/console/", "\n".join(printed))[-1]
+
+        def api(name: str, /, **arguments: object) -> Any:
+            return json.loads(ask(f"{console}api/{name} --json '{json.dumps(arguments)}'"))
+
         assert ask(follow)
+        while not (api("run_counts")["counts"]["parked"] and api("topics")[0]["dead_letters"]):
+            time.sleep(0.5)
+        assert api("resume_runs", all=True)["result"]["changed"]
+        assert api("replay_dead_letters", name="paid", all=True)["result"]
         os.kill(int(kill.split()[2]), signal.SIGKILL)
-        gone, there = (re.findall(r"http://[^/]+", line)[0] for line in (restock, follow))
-        with pytest.raises((urllib.error.URLError, ConnectionError)):
-            ask(restock)
-        ask(restock, instead_of=gone, at=there)
-        assert json.loads(ask(books))["left"] == left + 10
+        assert "shop-2 died" in job.stdout.readline()
+        assert "shop-2 is back" in job.stdout.readline()
         job.send_signal(signal.SIGINT)
         assert job.wait(60) == 0
     finally:

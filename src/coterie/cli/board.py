@@ -43,9 +43,9 @@ class Board:
             shown = ("http", "message", "hint", "reason") if event != "given up" else ()
             more = "  ".join(str(facts[key]) for key in shown if facts.get(key))
             echo(f"{child.name} (pid {child.pid}) {event}  {more}".rstrip())
-        if child is self._children[0] and facts.get("console") and not self._console_shown:
+        if facts.get("console") and not self._console_shown and all(each.url for each in self._children):
             self._console_shown = True
-            self.tell("console", f"console: {facts['console']}")
+            self.tell("console", f"console: {self._children[0].url}/console/")
 
     def note(self, child: Child, text: str) -> None:
         """Pass on what the program printed."""

@@ -67,6 +67,7 @@ _MAX_QUERIES = 64
 """How many different queries may be running or fresh."""
 _AUDIT_READS_S = 3600.0
 _MAX_READS = 1024
+_MAX_EVENTS = 100
 
 
 class Console:
@@ -203,7 +204,14 @@ class Console:
     async def _audit(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> None:
         shown = {name: "..." if name in _VALUES else value for name, value in arguments.items()}
         command = endpoint.preview(self._runtime.app.name, shown).command
-        await AuditLog(self._runtime).append("console", command, reason, who=who)
+        log = AuditLog(self._runtime)
+        # An event holds 400 characters, and a command may name hundreds of runs.
+        parts = [command[at : at + 400] for at in range(0, len(command), 400)]
+        if len(parts) > _MAX_EVENTS:
+            raise InvalidArgument(
+                "this is too long for the audit log", hint="name fewer at once, or use a filter"
+            )
+        await log.write([log.event(who, "console", part, reason) for part in parts])
 
 
 def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:

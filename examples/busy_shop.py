@@ -1,0 +1,119 @@
+"""The shop with customers of its own, and a problem now and then: something to watch in the console.
+
+    coterie up examples/busy_shop.py --chaos --zones a,b,c
+
+About once in two minutes a receipt becomes a dead letter, and the delivery of an order is parked. Replay the
+one and resume the other: a second try almost always works. Change `Traffic` for more customers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
+from shop import Order, app, paid, shop
+
+from coterie import CoterieError, Lease, Retry, quorum, sleep, step
+
+PRICES = {"tea": 450, "coffee": 890, "cocoa": 520, "sugar": 120, "milk": 140}
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """How busy the shop is."""
+
+    orders_per_s: Annotated[int, Meta(ge=0, le=100)] = 4
+
+
+traffic = app.config(Traffic)
+mishaps = app.map("mishaps", bool)
+
+
+@app.service
+class Prices:
+    """Each node has a price list. Customers ask three, so that calls cross the links between nodes."""
+
+    async def of(self, sku: str) -> int:
+        """Return the price of an article, in cents."""
+        await asyncio.sleep(random.expovariate(200))
+        return PRICES[sku]
+
+
+prices = quorum(app.client(Prices), 2, of=3)
+
+
+async def visit() -> None:
+    """Look up a price and buy. One card in thirty is declined."""
+    await asyncio.sleep(random.random())
+    sku, quantity = random.choice(list(PRICES)), random.randint(1, 3)
+    with suppress(CoterieError):  # The customer leaves.
+        amount = quantity * await prices.of(sku) if random.randrange(30) else 0
+        await shop.buy(Order(f"web-{random.getrandbits(40):010x}", sku, quantity, amount))
+
+
+@app.leader("customers")
+async def customers(_lease: Lease) -> None:
+    """Send customers in. If this node dies, another one takes over."""
+    await refill()
+    async with asyncio.TaskGroup() as visits:
+        while True:
+            for _ in range(traffic.current.orders_per_s):
+                visits.create_task(visit())
+            await asyncio.sleep(1)
+
+
+@app.every(20)
+async def refill() -> None:
+    """Order more of what runs low."""
+    async with app.lock("warehouse"):
+        for sku in PRICES:
+            if await shop.available(sku) < 200:
+                await shop.restock(sku, 400)
+
+
+async def unlucky(kind: str) -> bool:
+    """Return true for the first attempt of this kind in each period of two minutes."""
+    key = f"{kind}-{int(time.time()) // 120}"
+    with suppress(CoterieError):
+        return not await mishaps.get(key) and bool(await mishaps.put(key, True, expect=0))
+    return False
+
+
+@paid.subscribe(group="receipts", start="latest", retry=Retry(attempts=1))
+async def mail_receipt(order: Order) -> None:
+    """Stands for a mail server."""
+    if await unlucky("mail"):
+        raise ValueError(f"the mail server rejected the receipt for {order.id}")
+
+
+async def pack(order: Order) -> None:
+    """Put the articles into a box."""
+    await asyncio.sleep(0.3 * order.quantity)
+
+
+async def book_courier(order: Order) -> str:
+    """Return a tracking number."""
+    if await unlucky("courier"):
+        raise ConnectionError("the courier's API does not answer")
+    return f"track-{order.id}"
+
+
+@app.workflow
+async def delivery(order: Order) -> str:
+    """Bring an order to the door. A packed box is not unpacked, so a later failure parks the run."""
+    await step(pack, order, pivot=True)
+    tracking = await step(book_courier, order, retry=Retry(attempts=1))
+    await sleep(10)
+    return tracking
+
+
+@paid.subscribe(group="couriers", start="latest")
+async def send_courier(order: Order) -> None:
+    """Large orders go by courier."""
+    if order.quantity > 2:
+        await delivery.start(order, id=order.id)
