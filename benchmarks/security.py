@@ -5,8 +5,7 @@
 Calls are those of `benchmarks.rpc`. A reconnect is the time until the first answer on a new connection to
 another process. Memory is how much that process grows with 1,000 peers that have each made one call.
 
-The key exchange is the one that the machine's OpenSSL configuration prefers, and it decides what a reconnect
-costs. So one more row uses X25519, the default of OpenSSL 3.0.
+A full handshake uses the key exchange that the machine's OpenSSL configuration prefers.
 """
 
 from __future__ import annotations
@@ -39,8 +38,6 @@ PEERS = 1000
 
 def _wire(kind: str) -> TcpWire:
     credentials = KeyCredentials(CLUSTER_KEY, "bench", "a", clock=SystemClock(), entropy=SystemEntropy())
-    if kind.endswith("X25519"):
-        credentials.contexts().client.set_ecdh_curve("X25519")
     config = WireConfig(credentials=None if kind == "plain" else credentials)
     return TcpWire(entropy=SystemEntropy(), config=config)
 
@@ -105,7 +102,7 @@ def run(quick: bool = False) -> list[Row]:
         )
         rows = compare_programs(places, beside="coterie", cpu_goals=[goal], quick=quick)
     for part, unit, kinds, most in (
-        ("a reconnect", "ms", ("plain", "mTLS", "mTLS, resumed, X25519", "mTLS, resumed"), 5),
+        ("a reconnect", "ms", ("plain", "mTLS", "mTLS, resumed"), 5),
         (f"{PEERS:,} idle peers", "MB", ("plain", "mTLS"), 50),
     ):
         candidates = {kind: partial(_measure, kind, idle=unit == "MB") for kind in kinds}

@@ -33,6 +33,8 @@ class Contexts(msgspec.Struct, frozen=True, eq=False):
     certificate: Certificate
     roots: dict[str, Certificate]
     """The trusted roots, by the fingerprints of their keys."""
+    resuming: ssl.SSLContext | None = None
+    """Like `client`, with a cheaper key exchange for resumed sessions. None if there is nothing to gain."""
 
 
 class Credentials(Protocol):

@@ -99,13 +99,15 @@ class TcpChannel(CallChannel[CallingConnection]):
         self._credentials = config.credentials if config.needs_tls(local=self._where.loopback) else None
         self._sessions: dict[Contexts, ssl.SSLSession | None] = {}
         """The last TLS session, under the only contexts that can resume it."""
+        self._quick = True
+        """Whether to try `Contexts.resuming`: until the peer refuses it."""
 
     def start_tls(self, connection: CallingConnection) -> TlsStream | None:
         """Return TLS for a new connection, if this address needs it."""
         if self._credentials is None:
             return None
         session = self._sessions.pop(self._credentials.contexts(), None)
-        return TlsStream(self._credentials, connection.write, self.address, session)
+        return TlsStream(self._credentials, connection.write, self.address, session, quick=self._quick)
 
     def may_warn(self) -> bool:
         """Return True once after each successful connection."""
@@ -122,7 +124,7 @@ class TcpChannel(CallChannel[CallingConnection]):
 
     async def _connect(self) -> CallingConnection:
         try:
-            connection = await self._open_connection()
+            connection = await self._resume_quickly() or await self._open_connection()
         except (OSError, ProtocolError, PermissionDenied, Unavailable, TimeoutError) as error:
             self._failures += 1
             wait_s = min(self._config.longest_backoff_s, 0.01 * 2.0 ** min(self._failures, 20))
@@ -146,6 +148,21 @@ class TcpChannel(CallChannel[CallingConnection]):
             if old.open and old.tls is not None:
                 connection.send(Extend(old.tls.name))
         return connection
+
+    async def _resume_quickly(self) -> CallingConnection | None:
+        """Resume the last session with a cheaper key exchange, if there is one. See decision 38."""
+        contexts = self._credentials.contexts() if self._credentials else None
+        if not (self._quick and contexts and contexts.resuming and self._sessions.get(contexts)):
+            return None
+        try:
+            connection = await self._open_connection()
+        except PermissionDenied:
+            self._quick = False
+            return None
+        if connection.tls is not None and connection.tls.ssl.session_reused:
+            return connection
+        await self._disconnect(connection)  # A new session must use the group that the machine prefers.
+        return None
 
     async def _open_connection(self) -> CallingConnection:
         config, where = self._config, self._where

@@ -37,7 +37,10 @@ _VERIFY_REASONS = {  # By the X509_V_ERR codes of OpenSSL.
 
 
 class TlsStream:
-    """One end of mutual TLS. It passes encrypted bytes to `write`. A caller gives the `address` it dialed."""
+    """One end of mutual TLS. It passes encrypted bytes to `write`. A caller gives the `address` it dialed.
+
+    With `quick`, it resumes its `session` with `Contexts.resuming`.
+    """
 
     def __init__(
         self,
@@ -45,6 +48,8 @@ class TlsStream:
         write: Callable[[bytes], None],
         address: str = "",
         session: ssl.SSLSession | None = None,
+        *,
+        quick: bool = False,
     ) -> None:
         self.credentials = credentials
         self.contexts: Contexts = credentials.contexts()
@@ -57,9 +62,11 @@ class TlsStream:
         self._address = address
         self._trusted_until = inf
         context = self.contexts.client if address else self.contexts.server
-        self.ssl: ssl.SSLObject = context.wrap_bio(
-            self._incoming, self._outgoing, server_side=not address, session=session
-        )
+        resuming = self.contexts.resuming if session is not None and quick else None
+        self.ssl: ssl.SSLObject = (resuming or context).wrap_bio(self._incoming, self._outgoing, not address)
+        if session is not None:
+            self.ssl.context = context  # The session belongs to it. The groups stay as they are.
+            self.ssl.session = session
 
     def receive(self, data: bytes) -> bytes:
         """Return the plaintext that `data` completes. Raises `PermissionDenied`."""

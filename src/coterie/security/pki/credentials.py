@@ -35,6 +35,8 @@ DEFAULT_CLUSTER = "coterie"
 CHAIN_FILE, KEY_FILE, ROOTS_FILE = _OUR_FILES = "tls.crt", "tls.key", "ca.crt"  # As in a Kubernetes Secret.
 _SPIFFE_FILES = "svid.pem", "svid_key.pem", "svid_bundle.pem"
 _NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
+_SLOW_KEY_SHARES = bytes.fromhex("0033 0067 0065 0018"), bytes.fromhex("0033 008b 0089 0019")
+"""How the extension `key_share` begins if it holds only P-384, or only P-521 (RFC 8446, section 4.2.8)."""
 
 
 def node_identity(cluster: str, app: str, name: str) -> str:
@@ -124,15 +126,18 @@ class NodeCredentials:
         certificate, trusted = parse_pem(chain), roots_of(roots)
         server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         server.num_tickets = 1
+        resuming = _with_x25519() if _prefers_slow_curve() else None
         with _as_file(chain + b"\n" + key) as path:
-            for context in (server, client):
+            for context in filter(None, (server, client, resuming)):
                 context.minimum_version = ssl.TLSVersion.TLSv1_3
                 context.check_hostname = False  # `check` compares identities: addresses prove nothing.
                 context.verify_mode = ssl.CERT_REQUIRED
                 context.verify_flags |= self.verify_flags
                 context.load_verify_locations(cadata=roots.decode("ascii", "ignore"))
                 context.load_cert_chain(path, password="")  # Without one, OpenSSL may ask on the terminal.
-        return Contexts(server, client, certificate, trusted)
+        if resuming is not None and not _accepts(server, resuming):
+            resuming = None  # The machine's configuration forbids X25519.
+        return Contexts(server, client, certificate, trusted, resuming)
 
 
 class KeyCredentials(NodeCredentials):
@@ -218,6 +223,39 @@ class FileCredentials(NodeCredentials):
                 hint=f"it needs {', '.join(_OUR_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
                 "client and server authentication; `coterie join` and `coterie ca issue` write them",
             ) from error
+
+
+def _with_x25519() -> ssl.SSLContext | None:
+    """Return a client's context that offers only X25519, if OpenSSL has that group."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.set_ecdh_curve("X25519")
+    except (ValueError, ssl.SSLError):
+        return None
+    return context
+
+
+def _prefers_slow_curve() -> bool:
+    """Return whether handshakes begin with P-384 or P-521, in an OpenSSL without post-quantum groups."""
+    hello = _client_hello(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)).read()
+    return ssl.OPENSSL_VERSION_INFO < (3, 5) and any(share in hello for share in _SLOW_KEY_SHARES)
+
+
+def _client_hello(client: ssl.SSLContext) -> ssl.MemoryBIO:
+    hello = ssl.MemoryBIO()
+    with suppress(ssl.SSLError):
+        client.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="localhost").do_handshake()
+    return hello
+
+
+def _accepts(server: ssl.SSLContext, client: ssl.SSLContext) -> bool:
+    """Return whether the server agrees to the algorithms that the client offers."""
+    try:
+        with suppress(ssl.SSLWantReadError):
+            server.wrap_bio(_client_hello(client), ssl.MemoryBIO(), server_side=True).do_handshake()
+    except ssl.SSLError:
+        return False
+    return True
 
 
 def _self_test(contexts: Contexts) -> None:
