@@ -29,7 +29,7 @@ _prefixes = count()
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def log(broker: lab.Cluster) -> AsyncIterator[RabbitLog]:
-    opened = RabbitLog(RabbitConfig.of_log(f"{broker.url}?prefix=t{next(_prefixes)}"), SystemEntropy())
+    opened = RabbitLog(RabbitConfig.from_url(f"{broker.url}?prefix=t{next(_prefixes)}"), SystemEntropy())
     yield opened
     await opened.close()
 
@@ -159,7 +159,7 @@ async def test_passwords_and_certificates() -> None:
     async with lab.start("rabbitmq", user="ada", password="s3cr/et", tls=True) as cluster:
         made, amqp = cluster.certificates, await cluster.driver.amqp_url()
         files = f"?ca_file={made.ca}&cert_file={made.certificate}&key_file={made.key}"
-        log = RabbitLog(RabbitConfig.of_log(cluster.url + files), SystemEntropy())
+        log = RabbitLog(RabbitConfig.from_url(cluster.url + files), SystemEntropy())
         await log.create(TOPIC, 1)
         await append(log, b"secret")
         await log.close()

@@ -12,6 +12,7 @@ import pytest
 
 from coterie import App, CoterieError
 from coterie.node import Node, NodeConfig
+from coterie.ports.log import Record
 from coterie.runtime.config import resolve
 from coterie.runtime.secrets import Secret
 from coterie.testing import lab
@@ -131,3 +132,35 @@ async def test_the_password_of_an_engine(engine: str) -> None:
             await rotate(config, "url", server.url.replace("first", "second"))
             await CHANGES[engine](server.url)  # This also ends all sessions.
             assert await counts.get("a") == 1
+
+
+def _change_in_files(engine: str, folder: Path) -> None:
+    """Give a server the second password from its next start on."""
+    [file] = (*folder.glob("*.conf"), *folder.glob("*.properties"))
+    text = file.read_text().replace('"first"', '"second"')
+    if engine == "rabbitmq":
+        (folder / "users.json").write_text('{"users": [{"name": "ann", "password": "second", "tags": ""}]}')
+        text += f"load_definitions = {folder}/users.json\n"
+    file.write_text(text)
+
+
+@pytest.mark.slow("src/coterie/engines/nats", "src/coterie/engines/kafka", "src/coterie/engines/rabbitmq")
+@pytest.mark.parametrize("engine", ["nats", "kafka", "rabbitmq"])
+async def test_the_password_of_a_broker(engine: str) -> None:
+    async with lab.start(engine, user="ann", password="first") as server:
+        config = from_file("log", "url", server.url)
+        async with app.connect(config=config) as caller:
+            log = caller.runtime.ports.log
+            assert log is not None
+            await log.create("before", 1)
+            await log.append("before", 0, [Record(b"1")])
+            await log.wait("before", 0, 0)
+
+            await rotate(config, "url", server.url.replace("first", "second"))
+            _change_in_files(engine, server.members[0].data.parent)
+            await server.stop(0)
+            await server.restart(0)
+
+            await log.create("after", 1)
+            await log.append("before", 0, [Record(b"2")])
+            assert [each.record.value for each in (await log.read("before", 0, 1)).records] == [b"2"]

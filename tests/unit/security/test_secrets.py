@@ -122,7 +122,7 @@ def test_credentials_on_a_command_line_get_a_warning(capsys: pytest.CaptureFixtu
     assert WORD not in said
 
 
-@pytest.mark.parametrize("urls", [("redis://:a@db", "redis://:a@other"), ("nats://a@db", "nats://b@db")])
+@pytest.mark.parametrize("urls", [("redis://:a@db", "redis://:a@other"), ("sqlite:a@db", "sqlite:b@db")])
 def test_a_url_that_needs_a_restart_says_so(tmp_path: Path, urls: tuple[str, str]) -> None:
     (tmp_path / "url").write_text(urls[0])
     secret = resolve({}, {"COTERIE_ENGINE_FILE": "url"}, tmp_path)[0].secrets["engine"]

@@ -11,7 +11,14 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 from ...errors import InvalidConfiguration
 from ...ports.engine import RotatingUrl
 
-__all__ = ["options_of", "split_url", "tls_context", "validate_certificates", "with_latest_login"]
+__all__ = [
+    "latest_url",
+    "options_of",
+    "split_url",
+    "tls_context",
+    "validate_certificates",
+    "with_latest_login",
+]
 
 
 class _Config(Protocol):
@@ -25,9 +32,14 @@ class _Config(Protocol):
 C = TypeVar("C", bound=_Config)
 
 
+def latest_url(url: str) -> str:
+    """Return `url` with its latest login."""
+    return url.versions()[0] if isinstance(url, RotatingUrl) else url
+
+
 def with_latest_login(config: C) -> C:
     """Return the configuration to log in with now: the password may have been rotated."""
-    return config.from_url(config.url.versions()[0]) if isinstance(config.url, RotatingUrl) else config
+    return config if (url := latest_url(config.url)) == config.url else config.from_url(url)
 
 
 def split_url(url: str) -> SplitResult:

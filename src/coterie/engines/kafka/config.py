@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote
 
 from ...errors import InvalidConfiguration
-from ..common.urls import options_of, split_url, validate_certificates
+from ..common.urls import options_of, split_url, validate_certificates, with_latest_login
 
 __all__ = ["KafkaConfig", "Options"]
 
@@ -48,6 +48,8 @@ class KafkaConfig:
     """How long an operation waits for its result before it fails. A failover takes up to 10 s."""
     max_waiting: int = 65_536
     """How many operations may wait to be sent; more are refused."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         if not self.servers or not all(self.servers):
@@ -97,6 +99,7 @@ class KafkaConfig:
         if sync not in {"yes", "no"}:
             raise InvalidConfiguration(f"sync must be yes or no, not {sync!r}")
         return cls(
+            url=url,
             servers=tuple(map(_with_port, hosts.split(","))),
             user=unquote(user),
             password=unquote(password),
@@ -116,7 +119,8 @@ class KafkaConfig:
     def options(self) -> Options:
         """What all clients of librdkafka have in common."""
         security = ("SASL_SSL" if self.tls else "SASL_PLAINTEXT") if self.user else "SSL" if self.tls else ""
-        login = {"sasl.mechanism": self.mechanism, "sasl.username": self.user, "sasl.password": self.password}
+        now = with_latest_login(self)
+        login = {"sasl.mechanism": self.mechanism, "sasl.username": now.user, "sasl.password": now.password}
         files = {
             "ssl.ca.location": self.ca_file,
             "ssl.certificate.location": self.cert_file,

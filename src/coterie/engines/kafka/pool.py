@@ -9,6 +9,7 @@ from typing import Generic, Protocol, TypeVar
 
 from ...errors import Outcome, Overloaded, Unavailable
 from ...ports.usage import Usage
+from ..common.urls import latest_url
 
 __all__ = ["Pool"]
 
@@ -27,13 +28,18 @@ R = TypeVar("R")
 
 
 class Pool(Generic[C]):
-    """Clients, made when they are needed. One thread at a time uses each, and none is used after an error."""
+    """Clients, made when they are needed. One thread at a time uses each.
 
-    def __init__(self, make: Callable[[], C], *, most: int, max_waiting: int) -> None:
+    None is used after an error, or after the login in `url` has changed.
+    """
+
+    def __init__(self, make: Callable[[], C], url: str, *, most: int, max_waiting: int) -> None:
         self._make = make
+        self._url = url
         self._threads = ThreadPoolExecutor(most, thread_name_prefix="kafka")
         self._idle: list[C] = []
-        self._clients: set[C] = set()
+        self._clients: dict[C, str] = {}
+        """Each with the URL that it logs in with."""
         self._max_waiting = max_waiting
         self._waiting = 0
         self._closed = False
@@ -63,19 +69,29 @@ class Pool(Generic[C]):
     def _run(self, work: Callable[[C], R]) -> R:
         if self._closed:
             raise _closed(Outcome.NOT_APPLIED)
-        try:
-            client = self._idle.pop()  # The one used last, whose connections are open.
-        except IndexError:
-            client = self._make()
-            self._clients.add(client)
+        client = self._take()
         try:
             result = work(client)
         except BaseException:
-            self._clients.discard(client)
-            client.close()
+            self._discard(client)
             raise
         self._idle.append(client)
         return result
+
+    def _take(self) -> C:
+        """Return the client that was used last, whose connections are open, or else a new one."""
+        url = latest_url(self._url)
+        try:
+            while self._clients[client := self._idle.pop()] != url:
+                self._discard(client)
+        except IndexError:
+            client = self._make()
+            self._clients[client] = url
+        return client
+
+    def _discard(self, client: C) -> None:
+        del self._clients[client]
+        client.close()
 
     async def close(self) -> None:
         """End all clients. Calls under way end soon, with errors. Idempotent."""

@@ -13,6 +13,7 @@ ENGINE = EngineDescriptor(
     open_earlier="coterie.engines.nats.earlier:open_earlier",
     open_topic="coterie.engines.nats.external:open_topic",
     open_wire="coterie.engines.nats.wire:open_wire",
+    rotates_login=True,
     guarantees="coterie.engines.nats.guarantees:CONFIGURATIONS",
     requirement="coterie[nats]",
     servers={"nats": "coterie.testing.lab.nats:Nats"},

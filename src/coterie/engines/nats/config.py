@@ -43,6 +43,8 @@ class NatsConfig:
     """How long an operation waits for its result before it fails. A failover takes 4 to 10 s."""
     max_waiting: int = 65_536
     """How many operations may wait to be sent; more are refused."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         if not self.servers or not all(self.servers):
@@ -77,6 +79,7 @@ class NatsConfig:
         user, colon, password = login.partition(":")
         replicas = options.get("replicas", "0")
         return cls(
+            url=url,
             servers=tuple(_with_port(host) for host in hosts.split(",")),
             user=unquote(user) if colon else "",
             password=unquote(password),

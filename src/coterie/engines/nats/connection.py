@@ -16,6 +16,7 @@ from nats.errors import FlushTimeoutError, NoServersError
 from ...background import Background
 from ...errors import CoterieError, Outcome, PermissionDenied, Unavailable
 from ...ports.entropy import Entropy
+from ..common.urls import with_latest_login
 from .client import EndableClient
 from .config import NatsConfig
 
@@ -102,7 +103,7 @@ class Connection:
 
     async def _connect(self) -> None:
         config = self.config
-        client = EndableClient()
+        client = EndableClient(self._login)
         options: dict[str, Any] = {
             "name": "coterie",
             "connect_timeout": config.connect_timeout_s,
@@ -118,9 +119,7 @@ class Connection:
             "disconnected_cb": self.disconnected,
             "closed_cb": self._gave_up,
             "tls": config.tls_context(),
-            "user": config.user or None,
-            "password": config.password or None,
-            "token": config.token or None,
+            **self._login(),
             "user_credentials": config.creds_file or None,
         }
         scheme = "tls" if config.tls else "nats"
@@ -138,6 +137,10 @@ class Connection:
             await client.end()
             raise
         self.client, self.last_error = client, ""
+
+    def _login(self) -> dict[str, str | None]:
+        login = with_latest_login(self.config)
+        return {"user": login.user or None, "password": login.password or None, "token": login.token or None}
 
     async def subscribe(self, client: EndableClient) -> None:
         """Make the subscriptions of a subclass, with a client that was just connected."""

@@ -12,6 +12,7 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.rabbitmq.engine:open_engine",
     open_topic="coterie.engines.rabbitmq.queue:open_topic",
     cloudevents_prefix="cloudEvents_",
+    rotates_login=True,
     guarantees="coterie.engines.rabbitmq.guarantees:CONFIGURATIONS",
     requirement="coterie[rabbitmq]",
     servers={"rabbitmq": "coterie.testing.lab.rabbitmq:RabbitMQ"},

@@ -47,6 +47,8 @@ class RabbitConfig:
     """How long an operation may take with all its attempts."""
     max_waiting: int = 65_536
     """How many appends may wait for a partition; more are refused."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
 
     @property
     def server_name(self) -> str:
@@ -59,7 +61,7 @@ class RabbitConfig:
         return self.options.get("prefix", "coterie")
 
     @classmethod
-    def of_log(cls, url: str) -> RabbitConfig:
+    def from_url(cls, url: str) -> RabbitConfig:
         """Parse `rabbitmq://user:password@host:5552,host:5552/virtual-host?prefix=shop`."""
         config = cls._parse(url, "rabbitmq", {"prefix"}, "the log is at rabbitmq://host:5552[/virtual-host]")
         if not _PREFIX.fullmatch(config.prefix):
@@ -95,6 +97,7 @@ class RabbitConfig:
         login, _, hosts = parts.netloc.rpartition("@")
         user, _, password = (login or "guest:guest").partition(":")
         return cls(
+            url=url,
             servers=tuple(_address(host, _PORTS[parts.scheme], hint) for host in hosts.split(",")),
             user=unquote(user),
             password=unquote(password),

@@ -18,6 +18,7 @@ from ...errors import (
     Unavailable,
 )
 from ...forks import keep_transport_from_children
+from ..common.urls import with_latest_login
 from ..common.waiters import Waiters
 from .config import Address, RabbitConfig
 from .protocol import FRAME_BYTES, Chunk, Code, Command, Fields, string, table
@@ -77,7 +78,8 @@ class Connection(asyncio.Protocol):
         return self
 
     async def _handshake(self) -> None:
-        login = f"\0{self._config.user}\0{self._config.password}".encode()
+        latest = with_latest_login(self._config)
+        login = f"\0{latest.user}\0{latest.password}".encode()
         await self.call(Command.PEER_PROPERTIES, table({"product": "coterie"}))
         await self.call(Command.SASL_HANDSHAKE, b"")
         await self.call(Command.SASL_AUTHENTICATE, string("PLAIN") + len(login).to_bytes(4) + login)

@@ -37,7 +37,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RabbitEngi
         PermissionDenied: the brokers refuse the login.
         Unavailable: most of the brokers cannot be reached.
     """
-    config = RabbitConfig.of_log(url)
+    config = RabbitConfig.from_url(url)
     log = RabbitLog(config, entropy)
     try:
         with suppress(NotFound):  # No stream has this name. Any answer shows that the login works.

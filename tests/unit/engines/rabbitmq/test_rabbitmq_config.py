@@ -13,7 +13,7 @@ def test_a_url_names_brokers_login_virtual_host_and_queue() -> None:
     assert config.server_name == "RabbitMQ at one:5671,[::1]:7"
     assert (config.user, config.password, config.virtual_host, config.queue) == ("ada", "p@ss", "shop", "a/b")
     assert "p@ss" not in repr(config)
-    config = RabbitConfig.of_log("rabbitmq://one")
+    config = RabbitConfig.from_url("rabbitmq://one")
     assert (config.servers, config.user, config.virtual_host) == ((("one", 5552),), "guest", "/")
 
 
@@ -30,6 +30,6 @@ def test_a_url_names_brokers_login_virtual_host_and_queue() -> None:
     ],
 )
 def test_mistakes_are_explained(url: str, message: str) -> None:
-    parse = RabbitConfig.of_queue if url.startswith("amqp") else RabbitConfig.of_log
+    parse = RabbitConfig.of_queue if url.startswith("amqp") else RabbitConfig.from_url
     with pytest.raises(InvalidConfiguration, match=message):
         parse(url)
