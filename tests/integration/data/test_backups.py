@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import itertools
 import json
 import os
 import re
@@ -13,11 +15,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
+import httpx
 import nats
 import pytest
 from redis.asyncio import Redis
 
 from coterie import App, Transaction
+from coterie.background import cancel_and_wait
 from coterie.node import Node, NodeConfig
 from coterie.testing import lab
 
@@ -59,10 +63,10 @@ async def transferring(url: str) -> AsyncIterator[int]:
         await node.close()
 
 
-async def run(beginning: str, server: lab.Cluster, folder: Path) -> None:
+async def run(beginning: str, server: lab.Cluster, folder: Path, tool: lab.Binary | None = None) -> None:
     """Run the command of the page that has this beginning."""
     [command] = re.findall(f"`({beginning} [^`]*)`", PAGE)
-    path = f"{Path(server.binary.path).parent}:{os.environ['PATH']}"
+    path = f"{(tool or server.binary).path.parent}:{os.environ['PATH']}"
     if not shutil.which(command.split()[0], path=path):
         pytest.skip(f"{command.split()[0]} is not installed")
     env = {
@@ -127,3 +131,89 @@ async def test_nats() -> None:
             await client.request(json.loads(reply.data)["deliver_subject"], data, 60)
         async with transferring(new.url) as after:
             assert after > before
+
+
+async def test_etcd(tmp_path: Path) -> None:
+    """`etcdctl snapshot save` uses this request."""
+    etcdutl = lab.find("etcdutl")
+    if etcdutl.version == "3.5.1":
+        pytest.skip("the etcdutl of the wheel cannot bump revisions; with Go, the lab builds a newer one")
+    async with (
+        lab.start("etcd") as old,
+        transferring(old.url) as before,
+        httpx.AsyncClient(trust_env=False) as web,
+    ):
+        reply = await web.post(f"http://{old.addresses[0]}/v3/maintenance/snapshot", json={}, timeout=60)
+    parts = [base64.b64decode(json.loads(line)["result"]["blob"]) for line in reply.text.splitlines()]
+    (tmp_path / "backup").write_bytes(b"".join(parts))
+    await run("etcdutl", old, tmp_path, etcdutl)
+    async with (
+        lab.start("etcd", settings={"data-dir": str(tmp_path / "restored")}) as new,
+        transferring(new.url) as after,
+    ):
+        assert after > before
+
+
+post = App("post")
+letters = post.topic("letters", int, partitions=1)
+delivered = post.map("delivered", list[int])
+
+
+@letters.subscribe(group="carriers")
+async def deliver(letter: int, tx: Transaction) -> None:
+    tx.put(delivered, "all", [*(await tx.get(delivered, "all") or ()), letter])
+
+
+@asynccontextmanager
+async def delivering(store: Path, brokers: lab.Cluster) -> AsyncIterator[None]:
+    node = Node(post, NodeConfig(store=f"sqlite:///{store}", log=brokers.url, http="off"))
+    await node.start()
+    try:
+        yield
+    finally:
+        await node.close()
+
+
+async def send(letter: int) -> list[int]:
+    """Return all that was delivered, once this letter is among it."""
+    await letters.publish(letter)
+    while letter not in (found := await delivered.get("all") or []):
+        await asyncio.sleep(0.02)
+    return found
+
+
+@pytest.mark.parametrize("engine", ["kafka", "rabbitmq"])
+async def test_snapshots_of_brokers(engine: str, tmp_path: Path) -> None:
+    """A copy of a frozen broker's files stands for a snapshot of its volume. COTERIE_BROKERS=3 takes longer."""
+
+    async def keep_sending() -> None:
+        for letter in itertools.count(2):
+            await send(letter)
+
+    async with lab.start(engine, members=int(os.environ.get("COTERIE_BROKERS", "1"))) as brokers:
+        async with delivering(tmp_path / "state.db", brokers):
+            await send(0)
+            with closing(sqlite3.connect(tmp_path / "state.db")) as state:
+                state.execute("VACUUM INTO ?", [str(tmp_path / "backup.db")])
+            await send(1)  # Only the backup of the brokers has it.
+            for names in brokers.folder.glob("*/data/*/coordination/*/names.dets"):
+                while b"stream_coordinator" not in names.read_bytes():  # RabbitMQ saves a first stream late.
+                    await asyncio.sleep(0.05)
+            sender = asyncio.create_task(keep_sending())
+            for broker in brokers.members:
+                await brokers.pause(broker.index)
+                shutil.copytree(broker.data, tmp_path / broker.name, symlinks=True)
+                await brokers.resume(broker.index)
+                await send(-10 - broker.index)
+            await cancel_and_wait([sender])
+            await send(-1)
+        for broker in brokers.members:
+            await brokers.kill(broker.index)
+            shutil.rmtree(broker.data)
+            shutil.move(tmp_path / broker.name, broker.data)
+        await brokers.restart(*range(len(brokers.members)))
+        async with delivering(tmp_path / "backup.db", brokers):
+            found = await send(-2)
+    assert -1 not in found
+    restored = [letter for letter in found if letter >= 0]
+    assert restored == list(range(max(len(restored), 2)))

@@ -11,7 +11,10 @@ import httpx
 import pytest
 
 from coterie import App, CoterieError
+from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.errors import PermissionDenied
 from coterie.node import Node, NodeConfig
+from coterie.node.engines import open_engine
 from coterie.ports.log import Record
 from coterie.runtime.config import resolve
 from coterie.runtime.secrets import Secret
@@ -161,6 +164,8 @@ async def test_the_password_of_a_broker(engine: str) -> None:
             await server.stop(0)
             await server.restart(0)
 
+            with pytest.raises(PermissionDenied):
+                await open_engine(server.url, clock=SystemClock(), entropy=SystemEntropy())
             await log.create("after", 1)
             await log.append("before", 0, [Record(b"2")])
-            assert [each.record.value for each in (await log.read("before", 0, 1)).records] == [b"2"]
+            assert [each.record.value for each in (await log.read("before", 0, 0)).records] == [b"1", b"2"]

@@ -10,7 +10,8 @@ import subprocess
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,14 +50,18 @@ class Recipe:
 
 
 _POOLER = "pgbouncer"
-PROGRAMS = (*ENGINES, _POOLER)
-"""What can be found and installed: the engines, and a connection pooler for PostgreSQL."""
+PROGRAMS = (*ENGINES, _POOLER, "etcdutl")
+"""What can be found and installed: the engines, a pooler for PostgreSQL, and etcd's tool for restoring."""
 
 
 def recipe_of(name: str) -> Recipe:
     """Return where one of `PROGRAMS` comes from. Raises `LabError` for another name."""
     if name == _POOLER:
         return Recipe(program=_POOLER, debian=_POOLER, globs=("/usr/sbin",))
+    if name == "etcdutl":
+        version = partial(_version, libraries=(), option="version")
+        module = "go.etcd.io/etcd/etcdutl/v3"
+        return replace(recipe_of("etcd"), program=name, go_module=module, read_version=version)
     return driver_of(name).recipe
 
 
@@ -170,10 +175,10 @@ def _environment(libraries: tuple[Path, ...]) -> dict[str, str]:
     return {"LD_LIBRARY_PATH": os.pathsep.join(map(str, libraries))} if libraries else {}
 
 
-def _version(path: Path, libraries: tuple[Path, ...]) -> str:
+def _version(path: Path, libraries: tuple[Path, ...], option: str = "--version") -> str:
     try:
         done = subprocess.run(  # noqa: S603 - the program that the caller is about to run
-            [str(path), "--version"],
+            [str(path), option],
             capture_output=True,
             text=True,
             timeout=10,
