@@ -20,7 +20,8 @@ from coterie.engines.nats.wire import NatsWire
 from coterie.engines.nats.wire_messages import VERSION, Close, Hello, decode, encode
 from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire
-from coterie.node.engines import open_engine
+from coterie.node import NodeConfig
+from coterie.node.engines import open_credentials, open_engine, open_wire
 from coterie.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie.ports.store import Commit
 from coterie.testing.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
@@ -211,9 +212,32 @@ def nats_wire(members: int) -> WireFactory:
     return factory
 
 
+class TunnelWires(TcpWires):
+    """`WireFixture` of nodes that are all behind NAT."""
+
+    framed = False
+
+    def __init__(self) -> None:
+        super().__init__(lambda: "tunnel:0")
+        self.config = NodeConfig(tunnel=server_url("nats"), cluster_key="cluster1_" + "1" * 64)
+        self.nodes = []
+
+    async def connect(self) -> Wire:
+        credentials = open_credentials("shop", self.config, clock=SystemClock(), entropy=SystemEntropy())
+        self.nodes.append(await open_wire(self.config, entropy=SystemEntropy(), credentials=credentials))
+        return self.nodes[-1]
+
+
+@asynccontextmanager
+async def tunnel_wire(_directory: Path) -> AsyncIterator[WireFixture]:
+    async with _closing(TunnelWires()) as wires:
+        await wires.connect()
+        yield wires
+
+
 @asynccontextmanager
 async def tcp_wire(_directory: Path) -> AsyncIterator[WireFixture]:
-    async with _tcp(lambda: "127.0.0.1:0") as wires:
+    async with _closing(TcpWires(lambda: "127.0.0.1:0")) as wires:
         yield wires
 
 
@@ -221,13 +245,12 @@ async def tcp_wire(_directory: Path) -> AsyncIterator[WireFixture]:
 async def unix_wire(_directory: Path) -> AsyncIterator[WireFixture]:
     with TemporaryDirectory() as directory:  # pytest's own paths are too long for a Unix socket
         numbers = count()
-        async with _tcp(lambda: f"unix:{directory}/{next(numbers)}") as wires:
+        async with _closing(TcpWires(lambda: f"unix:{directory}/{next(numbers)}")) as wires:
             yield wires
 
 
 @asynccontextmanager
-async def _tcp(free_addresses: Callable[[], str]) -> AsyncIterator[TcpWires]:
-    wires = TcpWires(free_addresses)
+async def _closing(wires: TcpWires) -> AsyncIterator[TcpWires]:
     try:
         yield wires
     finally:
@@ -279,6 +302,7 @@ WIRES: Mapping[str, WireFactory] = {
     "unix": unix_wire,
     "nats": nats_wire(1),
     "nats-cluster": nats_wire(3),
+    "nats-tunnel": tunnel_wire,
 }
 CLOCKS: Mapping[str, ClockFactory] = {"system": system_clock}
 ENTROPIES: Mapping[str, EntropyFactory] = {"system": system_entropy}
@@ -311,6 +335,7 @@ NOT_PROMISED: Mapping[str, frozenset[str]] = {
         }
     ),
     "rabbitmq-log": frozenset({"trimming_lets_go_of_the_oldest", "offsets_are_never_used_again"}),
+    "nats-tunnel-wire": frozenset({"malformed_bytes_harm_only_their_connection"}),
     "memory-wire": frozenset({"malformed_bytes_harm_only_their_connection"}),
 }
 """Which checks an engine's guarantees leave out: written down, so that no engine gets out of more."""

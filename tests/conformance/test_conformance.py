@@ -25,7 +25,13 @@ from coterie.testing.conformance import (
 
 from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 
-OTHERS = {"nats-cluster": "nats", "postgres-pooled": "postgres", "valkey": "redis", "rabbitmq": "rabbitmq"}
+OTHERS = {
+    "nats-tunnel": "tcp",
+    "nats-cluster": "nats",
+    "postgres-pooled": "postgres",
+    "valkey": "redis",
+    "rabbitmq": "rabbitmq",
+}
 """Engines that are tried in a second way or start slowly, which `make test` may leave out."""
 
 

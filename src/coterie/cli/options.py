@@ -94,6 +94,7 @@ _ENGINE = (
     click.option("--store", metavar="URL", help="The engine for state, if another than --engine."),
     click.option("--log", metavar="URL", help="The engine for events, if another than --engine."),
     click.option("--wire", metavar="URL", help="NATS servers that carry the calls between nodes."),
+    click.option("--tunnel", metavar="URL", help="NATS servers that carry connections to nodes behind NAT."),
     click.option("--data", metavar="DIR", help="Where the embedded engine keeps its files."),
     click.option(
         "--cluster-key", metavar="KEY", help="The secret that the nodes share (better: COTERIE_CLUSTER_KEY)."

@@ -62,7 +62,7 @@ class Reachability:
         if problem:
             _log.warning(
                 "other nodes cannot reach this node at %s: %s. Check --listen, --advertise and the firewall; "
-                "behind NAT, use --wire",
+                "behind NAT, use --tunnel",
                 me.address,
                 problem,
             )

@@ -89,7 +89,16 @@ async def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Creden
         only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
         key, mesh = "" if only_tls else config.cluster_key, config.tls == "mesh"
         rotated = partial(config.versions, "cluster_key")
-        limits = WireConfig(cluster_key=key, rotated_keys=rotated, credentials=credentials, mesh=mesh)
+        tunnels = None
+        if config.tunnel:
+            from ..engines.tcp.tunnel import Tunnels
+
+            carrier = find_engine(config.tunnel)
+            open_carrier = partial(load(carrier, carrier.open_wire), config.tunnel, entropy=entropy)
+            tunnels = Tunnels(open_carrier, carrier.name, entropy)
+        limits = WireConfig(
+            cluster_key=key, rotated_keys=rotated, credentials=credentials, tunnels=tunnels, mesh=mesh
+        )
         return TcpWire(entropy=entropy, config=limits)
     engine = find_engine(config.wire)
     opener: OpenWire = load(engine, engine.open_wire)

@@ -46,6 +46,8 @@ class NodeConfig:
     """The URL of the engine for events, when it is not `engine`."""
     wire: str = field(default="", repr=False)
     """The URL of NATS servers that carry the calls between nodes; empty for straight from node to node."""
+    tunnel: str = field(default="", repr=False)
+    """The URL of NATS servers that carry connections to nodes behind NAT, which listen at `tunnel:0`."""
     listen: str = "127.0.0.1:0"
     """Where the node listens for other nodes: `host:port` (port 0 for any free one) or `unix:/path`."""
     advertise: str = ""
@@ -171,8 +173,14 @@ class NodeConfig:
             )
         if self.advertise:
             parse_advertise(self.advertise)
-            if self.listen.startswith(("unix:", "memory:")):
+            if self.listen.startswith(("unix:", "memory:", "tunnel:0")):
                 raise InvalidConfiguration("advertise only applies to nodes that listen on a TCP port")
+        if self.listen == "tunnel:0" and not self.tunnel:
+            raise InvalidConfiguration(
+                "listen is tunnel:0, but there is no tunnel", hint="set --tunnel nats://..."
+            )
+        if self.tunnel and self.wire:
+            raise InvalidConfiguration("tunnel has no effect together with wire", hint="keep one")
         if not 0 <= self.drain_s <= 86400:
             raise InvalidConfiguration(f"drain_s must be between 0 and 86400 seconds, not {self.drain_s}")
         if self.shutdown_delay_s and not 0 < self.shutdown_delay_s < self.drain_s:
@@ -194,10 +202,11 @@ class NodeConfig:
                     f"{name} must be a URL, not {mask_url(url)!r}",
                     hint="for instance sqlite:///.coterie/shop.db",
                 )
-        if self.wire and not ("://" in self.wire and find_engine(self.wire).open_wire):
+        name, url = ("wire", self.wire) if self.wire else ("tunnel", self.tunnel)
+        if url and not ("://" in url and find_engine(url).open_wire):
             carriers = ", ".join(engine.name for engine in all_engines() if engine.open_wire)
             raise InvalidConfiguration(
-                f"wire must be the URL of servers that carry calls, not {mask_url(self.wire)!r}",
+                f"{name} must be the URL of servers that carry calls, not {mask_url(url)!r}",
                 hint=f"{carriers} can carry calls; or leave it empty: nodes then call each other directly",
             )
 
@@ -262,7 +271,7 @@ _TABLES = ("policy", "admission", "gateway")
 """Of the file only; what stands in them is checked when a node starts."""
 
 _SECRETS = frozenset({"cluster_key", "http_token"})
-_URLS = ("engine", "store", "log", "wire")
+_URLS = ("engine", "store", "log", "wire", "tunnel")
 SOURCES = tuple(f"{name}_{kind}" for name in (*_URLS, *sorted(_SECRETS)) for kind in ("file", "command"))
 """Further keys of the file, and variables, that say where to get a setting that may hold a secret."""
 

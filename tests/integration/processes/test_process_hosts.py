@@ -91,7 +91,8 @@ def test_a_node_that_others_cannot_reach_says_so_until_they_can(hosts: Hosts) ->
     assert wrong.stderr.count("cannot reach this node") == 1
 
 
-def test_a_node_that_can_only_dial_out_is_called_over_nats(hosts: Hosts) -> None:
+@pytest.mark.parametrize("option", ["--wire", "--tunnel"])
+def test_a_node_that_can_only_dial_out_is_called_over_nats(hosts: Hosts, option: str) -> None:
     def listens() -> bool:
         with hosts.on("c"), socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", 4222)) == 0
@@ -105,10 +106,16 @@ def test_a_node_that_can_only_dial_out_is_called_over_nats(hosts: Hosts) -> None
         server = subprocess.Popen([find("nats").path], stderr=subprocess.DEVNULL)
     try:
         eventually(listens, "NATS has started")
-        wire = ("--wire", "nats://10.83.0.3:4222")
-        node = hosts.run("a", *wire)
+        wire = (option, "nats://10.83.0.3:4222")
+        node = hosts.run("a", *wire, "--listen", "tunnel:0" if option == "--tunnel" else "0.0.0.0:7400")
         node.wait_event("ready")
         assert hosts.call("b", *wire) == node.pid
+        if option == "--tunnel":
+            direct = hosts.run("b", *wire, "--listen", "0.0.0.0:7400")
+            assert direct.wait_event("ready")["wire"] == "10.83.0.2:7400"
+            server.kill()  # The rest of the cluster does not need it.
+            assert hosts.call("a", *wire) == direct.pid
+            direct.kill()
         node.kill()
     finally:
         server.kill()

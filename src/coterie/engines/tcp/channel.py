@@ -176,6 +176,10 @@ class TcpChannel(CallChannel[CallingConnection]):
         async with asyncio.timeout(config.connect_timeout_s):
             if where.path:
                 transport, connection = await self._loop.create_unix_connection(protocol, where.path)
+            elif where.tunnel:
+                if config.tunnels is None:
+                    raise Unavailable("it is behind a tunnel: give its --tunnel to all nodes and callers")
+                transport, connection = await config.tunnels.dial(protocol, where.tunnel)
             else:
                 transport, connection = await self._loop.create_connection(protocol, where.host, where.port)
             try:

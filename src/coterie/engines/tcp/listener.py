@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -135,15 +136,17 @@ class TcpListener(CallListener[AcceptedConnection]):
         """The connections that are in their handshake, by host, oldest first."""
         self.drained: bool = False
         """Whether a drain has ended: from then on new connections are refused."""
+        self.on_close: AsyncExitStack = AsyncExitStack()
+        """Closed after the connections."""
         self._address: Address | None = None
         self._server: asyncio.Server | None = None
         self._descriptors: list[int] = []
         self._repeats = Repeats(_REASONS_A_MINUTE)
 
-    def serve(self, server: asyncio.Server, address: Address) -> None:
+    def serve(self, server: asyncio.Server | None, address: Address) -> None:
         self._server = server
         self._address = address
-        self._descriptors = [each.fileno() for each in server.sockets]
+        self._descriptors = [each.fileno() for each in server.sockets] if server else []
         for descriptor in self._descriptors:
             keep_from_children(descriptor)
 
@@ -197,15 +200,16 @@ class TcpListener(CallListener[AcceptedConnection]):
             self.drained = True
 
     async def close(self) -> None:
-        self.closed = True
-        server, self._server = self._server, None
-        if server is None:
+        if self.closed:
             return
+        self.closed = True
         for descriptor in self._descriptors:
             return_to_children(descriptor)
-        server.close()
+        if self._server is not None:
+            self._server.close()
         lost = [connection.closed for connection in self.connections]
         await self.close_connections()
         await asyncio.gather(*lost)
+        await self.on_close.aclose()
         if self._address is not None and self._address.path:
             Path(self._address.path).unlink(missing_ok=True)

@@ -95,6 +95,7 @@ async def leaving_a_stream_cancels_its_handler(fixture: WireFixture) -> None:
 async def the_deadline_ends_a_stream(fixture: WireFixture) -> None:
     """`timeout_s` limits the whole stream: then it raises `DeadlineExceeded`, and the handler stops."""
     async with connected(fixture) as (service, listener, channel):
+        await call(channel, "echo")  # Connecting may take longer than the deadline.
         stream = channel.stream("wait", encoded(3), timeout_s=0.1)
         with raises(DeadlineExceeded):
             await gather_items(stream)
