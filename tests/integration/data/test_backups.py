@@ -184,7 +184,7 @@ async def send(letter: int) -> list[int]:
 
 @pytest.mark.parametrize("engine", ["kafka", "rabbitmq"])
 async def test_snapshots_of_brokers(engine: str, tmp_path: Path) -> None:
-    """A copy of a frozen broker's files stands for a snapshot of its volume. COTERIE_BROKERS=3 takes longer."""
+    """A copy of a frozen broker's files stands for a snapshot of its volume. Try COTERIE_BROKERS=3."""
 
     async def keep_sending() -> None:
         for letter in itertools.count(2):

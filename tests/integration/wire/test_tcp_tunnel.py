@@ -1,4 +1,4 @@
-"""Whoever runs the carrier of a tunnel is an attacker on the path, and no more. See also the conformance suite."""
+"""Whoever runs the carrier of a tunnel is an attacker on the path, and no more."""
 
 from __future__ import annotations
 

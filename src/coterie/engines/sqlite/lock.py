@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 from ...errors import InvalidConfiguration
@@ -17,6 +18,7 @@ class WriterLock:
     """The writer lock of one file, and the socket at which other processes reach its holder."""
 
     def __init__(self, path: Path) -> None:
+        self._database = path
         self._lock = path.with_name(path.name + "-writer")
         self._socket = path.with_name(path.name + "-writer.sock")
         self._held: int | None = None
@@ -81,11 +83,20 @@ class WriterLock:
         try:
             bound.bind(self.socket_path())
             self._socket.chmod(0o600)  # Before it listens, so that no other user can connect.
+            self._give_to_owner()
             self._bound = self.socket_identity()
         except BaseException:
             bound.close()
             raise
         return bound
+
+    def _give_to_owner(self) -> None:
+        """Let the owner of the database use the files that root has made, as SQLite does with its own."""
+        with suppress(OSError):
+            owner = self._database.stat()
+            if os.geteuid() == 0 != owner.st_uid:
+                for path in (self._lock, self._socket):
+                    os.lchown(path, owner.st_uid, owner.st_gid)
 
     def is_intact(self) -> bool:
         """Return whether other processes find the lock of this holder, and its socket.

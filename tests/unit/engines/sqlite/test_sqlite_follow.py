@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from itertools import count
 from pathlib import Path
 
@@ -77,3 +78,13 @@ async def test_somebody_removes_the_lock_or_the_socket(tmp_path: Path, removed: 
             await asyncio.sleep(0.01)
     for engine in engines:
         await engine.close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+async def test_a_writer_that_is_root_does_not_lock_out_the_owner(tmp_path: Path) -> None:
+    await (await opened(tmp_path / "a.db")).close()
+    os.chown(tmp_path / "a.db", 12345, 12345)
+    engine = await opened(tmp_path / "a.db")
+    owners = [(tmp_path / name).stat().st_uid for name in ("a.db-writer", "a.db-writer.sock")]
+    await engine.close()
+    assert owners == [12345, 12345]
