@@ -37,6 +37,7 @@ _COMMANDS = {
     "doctor": ("doctor", "Say what is wrong now, most urgent first, and what helps."),
     "errors": ("errors", "Show the recent errors of all nodes, grouped."),
     "log-level": ("log_level", "Show or change what running nodes log."),
+    "top": ("top", "Show the load of nodes, methods, topics and workflows, live."),
     "map": ("maps", "Read and write strong maps."),
     "data": ("data", "Move the data of an app to another engine, or keep it in a file."),
     "rekey": ("rekey", "Re-encrypt stored values after a key rotation."),

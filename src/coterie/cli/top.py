@@ -1,0 +1,259 @@
+"""`coterie top`: the load of nodes, methods, topics and workflows, live."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias
+
+import click
+import msgspec
+
+from ..admin.cluster import members_of
+from ..admin.metrics import History, Red, Top, history, top
+from ..errors import InvalidArgument
+from ..runtime import Runtime
+from ..telemetry.history import FRAME_S, KEPT_S, MAX_WINDOW_S
+from .options import Command, as_json, engine_options, epilog, load, no_node, target, with_runtime
+from .output import echo, moment, print_json, print_table, prints_unicode, span, visible
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+__all__ = ["command", "screen"]
+
+Cell: TypeAlias = tuple[str, str]
+"""A text and its style."""
+
+_RED = ("errors", "p50", "p99")
+_CHART_S = 300
+
+
+class _Table(NamedTuple):
+    columns: Sequence[str]
+    rows: Sequence[Sequence[Cell]]
+
+
+def _seconds(flag: str, default: float, least: float, most: float, text: str) -> Any:
+    def check(_context: click.Context, _option: click.Parameter, value: float) -> float:
+        if not least <= value <= most:  # Unlike click's range, this refuses nan.
+            raise click.BadParameter(f"it must be from {least:g} to {most:g} seconds, not {value:g}")
+        return value
+
+    return click.option(
+        flag, type=float, default=default, callback=check, metavar="SECONDS", show_default=True, help=text
+    )
+
+
+@click.command(
+    "top",
+    cls=Command,
+    epilog=epilog(
+        "coterie top examples/shop.py",
+        "coterie top examples/shop.py --history",
+        "coterie top examples/shop.py --ago 600 --window 60",
+        "coterie top examples/shop.py --json | jq .methods",
+    ),
+)
+@target
+@click.option("--once", is_flag=True, help="Print everything once, as without a terminal.")
+@_seconds("--interval", 1, 0.1, KEPT_S, "How often to refresh.")
+@_seconds("--window", 10, 1, MAX_WINDOW_S, "The time that rates and quantiles cover.")
+@_seconds("--ago", 0, 0, KEPT_S, "Print the load as it was this long ago.")
+@click.option("--history", "past", is_flag=True, help="Print the last hour, one line per minute.")
+@engine_options
+@as_json
+def command(
+    target: str,
+    *,
+    once: bool,
+    interval: float,
+    window: float,
+    ago: float,
+    past: bool,
+    json_: bool,
+    **options: Any,
+) -> None:
+    """Show the rate, errors and duration of everything that the nodes of TARGET do. Ctrl-C ends it."""
+    if past and ago:
+        raise InvalidArgument("--history shows the whole hour, and --ago one moment", hint="use one of them")
+    app, config, _ = load(target, options)
+
+    async def show(runtime: Runtime) -> None:
+        if not members_of(runtime):
+            raise no_node(app, config, target)
+        if sys.stdout.isatty() and not (once or json_ or past or ago):
+            await _watch(runtime, window, interval)
+        at = runtime.ports.clock.time() - ago if ago else None
+        found = await history(runtime, step_s=60) if past else await top(runtime, window_s=window, at=at)
+        if json_:
+            print_json(msgspec.to_builtins(found))
+        elif isinstance(found, History):
+            print_table(*_history_table(found))
+            if found.silent:
+                echo(visible(f"Not included, since they gave no answer: {', '.join(found.silent)}"))
+        else:
+            echo(f"{app.name}  {_headline(found)}")
+            for table in _tables(found):
+                echo("")
+                print_table(*table)
+
+    with suppress(KeyboardInterrupt):
+        with_runtime(app, config, show)
+
+
+async def _watch(runtime: Runtime, window_s: float, interval_s: float) -> NoReturn:
+    from rich.live import Live
+
+    with Live(screen=True, auto_refresh=False) as live:
+        while True:
+            now, past = await asyncio.gather(
+                top(runtime, window_s=window_s), history(runtime, since_s=_CHART_S, step_s=FRAME_S)
+            )
+            live.update(screen(runtime.app.name, now, past, *live.console.size), refresh=True)
+            await asyncio.sleep(interval_s)
+
+
+def screen(app: str, now: Top, past: History, width: int, height: int) -> RenderableType:
+    """Return the live view. If the terminal is too small, the longest tables lose their last rows."""
+    from rich.console import Group
+    from rich.text import Text
+
+    lines = [Text.assemble((f" {app} ", "bold reverse"), f"  {_headline(now)}")]
+    calls = [point.calls for point in past.points][-max(1, width - 20) :]
+    for name, value, style, values in (
+        ("calls/s", _rate(now.calls.per_s), "cyan", [each.per_s for each in calls]),
+        ("errors/s", _rate(now.calls.errors_per_s), "red", [each.errors_per_s for each in calls]),
+        ("p99", _duration(now.calls.p99_s), "magenta", [each.p99_s or 0 for each in calls]),
+    ):
+        lines.append(
+            Text.assemble((f"{name:9}", "dim"), (f"{value:>9}  ", "bold"), (_sparkline(values), style))
+        )
+    tables = list(_tables(now))
+    shown, room = [len(table.rows) for table in tables], height - len(lines) - len(tables)
+    gaps = sum(shown) + len(tables) <= room
+    while sum(shown) > max(room, len(tables)):
+        shown[shown.index(max(shown))] -= 1
+    cell = 8 if width < 100 else 9  # All tables share their columns, so that figures line up.
+    name_width = min(44, max(12, width - 8 * cell))
+    for ((title, *columns), rows), count in zip(tables, shown, strict=True):
+        header = [
+            (title if count == len(rows) else f"{title} ({count} of {len(rows)})", ""),
+            *((each, "") for each in columns),
+        ]
+        lines += [Text()] * gaps
+        for row in (header, *rows[:count]):
+            line = Text(style="bold cyan" if row is header else "")
+            line.append(visible(row[0][0]), row[0][1]).truncate(name_width, overflow="ellipsis", pad=True)
+            lines.append(line.append_tokens((f" {text:>{cell - 1}}", style) for text, style in row[1:]))
+    for line in lines:
+        line.truncate(width)
+    return Group(*lines)
+
+
+def _headline(now: Top) -> str:
+    if not now.nodes and not now.silent:
+        return f"no running node has metrics of {moment(now.time)} UTC"
+    nodes = f"{len(now.nodes)} of {len(now.nodes) + len(now.silent)} nodes"
+    return f"{nodes}, the {now.window_s:g} s before {moment(now.time)} UTC"
+
+
+def _tables(now: Top) -> Iterator[_Table]:
+    """Yield the tables that have rows."""
+    nodes = [[(name, "red"), ("silent", "bold red"), *[("", "")] * 7] for name in now.silent]
+    nodes += [
+        [
+            (each.name, ""),
+            *_red(each.calls),
+            _count(each.pending),
+            *_process(each.cpu, each.memory_bytes, each.loop_lag_s),
+        ]
+        for each in sorted(now.nodes, key=lambda each: -round(each.cpu, 1))
+    ]
+    tables = [_Table(("node", "per s", *_RED, "active", "CPU", "memory", "stall"), nodes)]
+    for title, pending, activities in (
+        ("method", "active", now.methods),
+        ("topic", "", now.topics),
+        ("group", "lag", now.groups),
+        ("workflow", "active", now.workflows),
+    ):
+        rows = [
+            [(each.name, ""), *_red(each.red), _count(each.pending) if pending else ("", "")]
+            for each in activities
+        ]
+        tables.append(_Table((title, "per s", *_RED, pending), rows))
+    edges = [
+        [
+            (f"{each.caller} > {each.callee} {each.service}", ""),
+            (_rate(each.per_s), ""),
+            _errors(each.errors_per_s, each.per_s),
+            (_duration(each.latency_s), ""),
+        ]
+        for each in now.edges
+    ]
+    queues = [
+        [(f"{each.node} {each.name}", ""), (f"{ratio:.0%}", _alarm(ratio, 0.7, 0.9))]
+        for each in now.queues
+        if (ratio := each.used / each.limit) >= 0.01
+    ]
+    tables += [
+        _Table(("caller > callee", "per s", "errors", "mean"), edges),
+        _Table(("queue", "full"), queues),
+    ]
+    return (table for table in tables if table.rows)
+
+
+def _history_table(past: History) -> _Table:
+    rows = [
+        [
+            (moment(each.time)[-8:], ""),
+            *_red(each.calls),
+            (_rate(each.events.per_s), ""),
+            _count(each.lag_events),
+            (_rate(each.workflows.per_s), ""),
+            *_process(each.cpu, each.memory_bytes, each.loop_lag_s),
+        ]
+        for each in past.points
+    ]
+    return _Table(("UTC", "calls/s", *_RED, "events/s", "lag", "runs/s", "CPU", "memory", "stall"), rows)
+
+
+def _red(red: Red) -> list[Cell]:
+    quantiles = [(_duration(each), "") for each in (red.p50_s, red.p99_s)]
+    return [(_rate(red.per_s), ""), _errors(red.errors_per_s, red.per_s), *quantiles]
+
+
+def _process(cpu: float, memory_bytes: int, lag_s: float) -> list[Cell]:
+    return [(f"{cpu:.0%}", ""), (f"{memory_bytes / 1e6:.0f} MB", ""), (span(lag_s), _alarm(lag_s, 0.1, 1.0))]
+
+
+def _errors(errors_per_s: float, per_s: float) -> Cell:
+    if not errors_per_s or not per_s:
+        return "0", "dim"
+    share = errors_per_s / per_s
+    return "<0.1%" if share < 0.001 else f"{share:.1%}", _alarm(share, 0.0, 0.01)
+
+
+def _alarm(value: float, warning: float, critical: float) -> str:
+    return "bold red" if value >= critical else "yellow" if value >= warning else ""
+
+
+def _count(count: int) -> Cell:
+    return f"{count:,}", "" if count else "dim"
+
+
+def _rate(per_s: float) -> str:
+    return f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.2g}"
+
+
+def _duration(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    return f"{seconds * 1000:.{2 if seconds < 0.001 else 1}f} ms" if seconds < 0.01 else span(seconds)
+
+
+def _sparkline(values: Sequence[float]) -> str:
+    bars, highest = " ▁▂▃▄▅▆▇█" if prints_unicode() else " _.-:=+*#", max(values, default=0)
+    return "".join(bars[1 + round(7 * value / highest) if value else 0] for value in values)
