@@ -47,6 +47,11 @@ $(ENGINES): $(DEV)
 	@# The files in deploy/ are tested with the programs that read them.
 	@{ command -v haproxy && command -v systemd-analyze; } >/dev/null || [ "$$(id -u)" != 0 ] || \
 	  { apt-get update -qq && apt-get install -qq -y --no-install-recommends haproxy systemd; } || true
+	@# Only unpacked, since installing it would start a server. Newer Debians have a package of its own for promtool.
+	@command -v promtool >/dev/null || test -x $(BIN)/promtool || \
+	  { [ "$$(id -u)" != 0 ] || apt-get update -qq; cd $(VENV) && \
+	    { apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; } && \
+	    dpkg --fsys-tarfile prom*.deb | tar -x --strip-components=2 ./usr/bin/promtool && rm prom*.deb; } || true
 	@touch $@
 
 $(VENV)/.installed-engine-%: $(RUN)

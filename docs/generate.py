@@ -156,8 +156,33 @@ def attribute_docs(cls: type) -> dict[str, str]:
     return docs
 
 
+def metric_table() -> str:
+    """Return every metric that the sources create with a literal name: its kind, labels and meaning."""
+    rows = []
+    for path in Path(errors.__file__).parent.rglob("*.py"):
+        text = path.read_text()
+        if not re.search(r'(gauge|counter|histogram)s?\(\s*"', text, re.IGNORECASE):
+            continue
+        assigned: dict[str, ast.expr] = {}
+        for node in sorted(ast.walk(ast.parse(text)), key=lambda node: getattr(node, "lineno", 0)):
+            match node:
+                case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(
+                    ast.Name(name), _, ast.expr() as value
+                ):
+                    assigned[name] = value
+                case ast.Call(ast.Name(maker), [ast.Constant(str(name)), *arguments]):
+                    kind = maker.lower().removesuffix("s")
+                    if kind in {"counter", "gauge", "histogram"} and arguments:
+                        given = (assigned.get(ast.unparse(each), each) for each in arguments)
+                        meaning = next(literals := map(ast.literal_eval, given))
+                        labels = () if maker == kind else next(literals, ())
+                        rows.append((f"`{name}`", kind, ", ".join(f"`{each}`" for each in labels), meaning))
+    return table(["metric", "kind", "labels", "meaning"], sorted(rows))
+
+
 TABLES: dict[str, Callable[[], str]] = {
     "errors": error_table,
+    "metrics": metric_table,
     "settings": settings_table,
     "guarantees": guarantee_tables,
 }

@@ -74,8 +74,6 @@ tests:
       - {series: 'coterie_transactions_in_doubt{job="shop"}', values: 2x20}
       - {series: 'coterie_detection_suspects{job="fine"}', values: 1 0x20}
       - {series: 'coterie_detection_suspects{job="shop"}', values: 2x20}
-      - {series: 'coterie_tls_warnings{job="fine"}', values: 1 0x20}
-      - {series: 'coterie_tls_warnings{job="shop"}', values: 2x20}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 1m
@@ -86,7 +84,6 @@ tests:
           - {labels: '{alertname="CoterieWorkflowsParked", job="shop"}', value: 1}
           - {labels: '{alertname="CoterieTransactionsInDoubt", job="shop"}', value: 1}
           - {labels: '{alertname="CoterieNodesSuspected", job="shop"}', value: 1}
-          - {labels: '{alertname="CoterieCertificateWarning", job="shop"}', value: 1}
 
   - name: nodes
     interval: 1m

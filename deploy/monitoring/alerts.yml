@@ -138,10 +138,3 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} {{ $labels.name }} on {{ $labels.instance }} is nearly full."
           description: "When it is full, work waits or is refused with Overloaded. Run `coterie top APP`."
-      - alert: CoterieCertificateWarning
-        expr: coterie_tls_warnings > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "The certificates of {{ $labels.instance }} need attention."
-          description: "Run `coterie status APP`."

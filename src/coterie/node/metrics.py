@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from ..background import Background
 from ..ports.usage import Usage, queues_of
 from ..runtime import Runtime
-from ..telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, process
+from ..telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
 from ..telemetry.history import (
     DETAIL,
     FRAME_S,
@@ -27,10 +27,13 @@ from ..version import __version__
 
 if TYPE_CHECKING:
     from ..gateway import Gateway, HttpServer
+    from ..telemetry.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
 
 _PROBE_S = 0.25
+_FLUSH_S = 3.0
+"""How long a node that stops waits for the collector."""
 
 
 class NodeMetrics:
@@ -50,6 +53,13 @@ class NodeMetrics:
         )
         self._lag = Histogram("coterie_loop_lag_seconds", "How late the event loop ran a timer.")
         self._worst_lag_s = 0.0
+        self._export: MetricExport | None = None
+        if not self._simulated and otlp.wanted("METRICS"):
+            from ..telemetry import otlp_metrics
+
+            self._export = otlp_metrics.MetricExport(
+                runtime.app.name, runtime.name, runtime.ports.clock.time()
+            )
         periods: Any = Periods
         runtime.control.serve(DETAIL, Period, self._detail)
         runtime.control.serve(SUMMARIES, periods, self._summaries)
@@ -63,10 +73,17 @@ class NodeMetrics:
         """Start the work in the background. A simulated node has none."""
         if not self._simulated:
             self._background.run("sampling metrics", self._keep_sampling)
+        if self._export is not None:
+            self._background.run("pushing metrics", self._keep_pushing)
 
     async def close(self) -> None:
-        """Stop the work in the background. Idempotent."""
+        """Stop the work in the background, and push for the last time."""
         await self._background.stop()
+        if self._export is not None:
+            try:
+                self._push()
+            finally:
+                await asyncio.to_thread(self._export.close, _FLUSH_S)
 
     def collect(self, gateway: Iterable[Family] = ()) -> list[Family]:
         """Return all metrics of the node, including those of a `gateway`."""
@@ -74,6 +91,12 @@ class NodeMetrics:
         families += gateway
         if not self._simulated:
             families += process.process_families()
+        if self._export is not None:
+            families.append(self._export.pushes.family())
+        if (tracer := self._runtime.operations.tracer) is not None:
+            from ..telemetry.exemplars import with_exemplars
+
+            families = list(with_exemplars(families, tuple(tracer.buffer.latest)))
         overflow = counter(
             "coterie_metric_overflows_total",
             "Updates that were counted under the label _other, because a metric had too many series.",
@@ -150,6 +173,17 @@ class NodeMetrics:
                 self._worst_lag_s = max(self._worst_lag_s, lag_s)
             self._history.record(self._snapshot())
             self._worst_lag_s = 0.0
+
+    async def _keep_pushing(self) -> NoReturn:
+        interval_s = otlp.number("METRIC_EXPORT_INTERVAL", 60_000, 10, 86_400_000) / 1000
+        while True:
+            self._push()
+            await asyncio.sleep(interval_s)
+
+    def _push(self) -> None:
+        if self._export is not None:
+            families = self.collect(() if self.gateway is None else self.gateway.collect())
+            self._export.push(families, self._runtime.ports.clock.time())
 
     async def _detail(self, period: Period) -> Detail | None:
         return self._history.detail(self._snapshot(), period)

@@ -1,4 +1,4 @@
-"""Pushes metrics over OTLP. This module needs the extra `otel`, and is loaded only if `OTEL_*` asks for it."""
+"""Pushes metrics over OTLP. It needs the extra `otel`, and is loaded only if `OTEL_*` asks for it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _log = logging.getLogger("coterie.telemetry")
 class MetricExport:
     """Sends metrics to the collector from a thread, so that no call waits for it.
 
-    Values are cumulative from `started`, so a push makes up for all lost ones, and only the newest has to wait.
+    Values are cumulative from `started`, so a push makes up for all lost ones. Only the newest waits.
     Times are in seconds since 1970.
     """
 
