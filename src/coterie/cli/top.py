@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import click
 import msgspec
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ["command", "screen"]
 
+F = TypeVar("F", bound=Callable[..., Any])
 Cell: TypeAlias = tuple[str, str]
 """A text and its style."""
 
@@ -36,7 +37,7 @@ class _Table(NamedTuple):
     rows: Sequence[Sequence[Cell]]
 
 
-def _seconds(flag: str, default: float, least: float, most: float, text: str) -> Any:
+def _seconds(flag: str, default: float, least: float, most: float, text: str) -> Callable[[F], F]:
     def check(_context: click.Context, _option: click.Parameter, value: float) -> float:
         if not least <= value <= most:  # Unlike click's range, this refuses nan.
             raise click.BadParameter(f"it must be from {least:g} to {most:g} seconds, not {value:g}")

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, ClassVar
 
 from ..runtime import Block, Runtime
-from ..telemetry import Family, Sample, gauge, otlp
+from ..telemetry import Family, counter, gauge, otlp
 from ..telemetry.spans import Search, SpanBuffer
 from ..telemetry.tracing import Tracer
 
@@ -59,18 +59,14 @@ class TracingBlock(Block):
 
     def collect(self) -> Iterable[Family]:
         tracer = self.tracer
-        yield _total("coterie_spans_recorded_total", "Spans of sampled traces.", tracer.recorded)
+        yield counter("coterie_spans_recorded_total", "Spans of sampled traces.", tracer.recorded)
         yield tracer.dropped.family()
         yield tracer.refused.family()
         yield gauge("coterie_span_buffer_bytes", "Memory that the kept spans take.", tracer.buffer.size_bytes)
         if self.export is not None:
-            yield _total(
+            yield counter(
                 "coterie_spans_exported_total", "Spans that the collector took.", self.export.exported
             )
-
-
-def _total(name: str, text: str, value: int) -> Family:
-    return Family(name=name, kind="counter", help=text, samples=(Sample((), value),))
 
 
 def _tracer_class() -> type[Tracer]:

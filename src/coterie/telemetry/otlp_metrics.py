@@ -95,8 +95,8 @@ def _metric(family: Family, start_ns: int, now_ns: int) -> sdk.Metric:
                 Exemplar({}, each.value, _ns(each.time), int(each.span_id, 16), int(each.trace_id, 16))
                 for each in (value.exemplars or {}).values()
             ]
-            buckets = sum(value.counts), value.sum, value.counts, value.bounds
-            histograms.append(sdk.HistogramDataPoint(*head, *buckets, unknown, unknown, exemplars))
+            point = *head, sum(value.counts), value.sum, value.counts, value.bounds
+            histograms.append(sdk.HistogramDataPoint(*point, unknown, unknown, exemplars))
         else:
             numbers.append(sdk.NumberDataPoint(*head, float(value)))
     cumulative = sdk.AggregationTemporality.CUMULATIVE

@@ -38,7 +38,7 @@ class Shop:
         await asyncio.Event().wait()
 
 
-@app.transaction
+@app.transactional
 async def reorder(txn: Transaction) -> None:
     txn.publish(orders, 3)
 

@@ -71,7 +71,7 @@ async def test_a_blocked_loop_shows_as_lag_and_as_lost_leases() -> None:
                 await asyncio.Event().wait()
         await until(lambda: value(node, "member_leases_lost_total"))
         assert value(node, "lock_leases_lost_total") >= 1
-        assert value(node, "loop_lag_seconds").sum > 0.5
+        await until(lambda: value(node, "loop_lag_seconds").sum > 0.5)
         assert (await top(node.runtime, window_s=300)).nodes[0].loop_lag_s > 0.5
 
 
@@ -104,7 +104,8 @@ async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -
         assert not (await history(caller.runtime, node=caller.name)).points[-1].calls.per_s
 
         await cluster.kill(2)
-        assert (silent := (await top(caller.runtime)).silent) == ["shop-3"]
+        silent = (await top(caller.runtime)).silent
+        assert silent == ["shop-3"]
 
     console = Console(width=80)
     with console.capture() as captured:

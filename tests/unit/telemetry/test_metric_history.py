@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 
 import pytest
@@ -64,10 +65,12 @@ def test_memory_stops_growing_and_the_oldest_details_go_first(max_bytes: int) ->
                 60 * minute, {("method", "S", f"{minute}.{n:0500}"): Reading(1) for n in range(20)}
             )
             history.record(now)
-            sizes.append(tracemalloc.get_traced_memory()[0])
+            if minute % 120 == 0:
+                gc.collect()  # This also empties Python's free lists.
+                sizes.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
-    assert sizes[-1] < 1.3 * sizes[119]
+    assert sizes[-1] < 1.1 * sizes[0]
     assert sizes[-1] < max_bytes + 200_000
     old, full = history.detail(now, Period(3000, 60)), max_bytes == 100_000
     assert old.summary.totals["method"].count == 20
