@@ -92,7 +92,9 @@ def command(
         if json_:
             print_json(msgspec.to_builtins(found))
         elif isinstance(found, History):
-            print_table(*_history_table(found))
+            columns, rows = _history_table(found)  # `print_table` would need more than 80 columns.
+            for line in (columns, *([text for text, _ in row] for row in rows)):
+                echo(" ".join(text.rjust(7) for text in line))
             if found.silent:
                 echo(visible(f"Not included, since they gave no answer: {', '.join(found.silent)}"))
         else:
@@ -108,7 +110,7 @@ def command(
 async def _watch(runtime: Runtime, window_s: float, interval_s: float) -> NoReturn:
     from rich.live import Live
 
-    with Live(screen=True, auto_refresh=False) as live:
+    with Live(screen=True, auto_refresh=False, redirect_stdout=False) as live:
         while True:
             now, past = await asyncio.gather(
                 top(runtime, window_s=window_s), history(runtime, since_s=_CHART_S, step_s=FRAME_S)
@@ -137,13 +139,14 @@ def screen(app: str, now: Top, past: History, width: int, height: int) -> Render
     gaps = sum(shown) + len(tables) <= room
     while sum(shown) > max(room, len(tables)):
         shown[shown.index(max(shown))] -= 1
-    cell = 8 if width < 100 else 9  # All tables share their columns, so that figures line up.
-    name_width = min(44, max(12, width - 8 * cell))
+    cell = 8 if width < 100 else 9  # Figures line up across tables, unless a long name needs the room.
     for ((title, *columns), rows), count in zip(tables, shown, strict=True):
         header = [
             (title if count == len(rows) else f"{title} ({count} of {len(rows)})", ""),
             *((each, "") for each in columns),
         ]
+        longest = max(len(row[0][0]) for row in (header, *rows))
+        name_width = max(12, min(32, width - 8 * cell), min(longest, width - len(columns) * cell))
         lines += [Text()] * gaps
         for row in (header, *rows[:count]):
             line = Text(style="bold cyan" if row is header else "")
@@ -209,8 +212,9 @@ def _tables(now: Top) -> Iterator[_Table]:
 def _history_table(past: History) -> _Table:
     rows = [
         [
-            (moment(each.time)[-8:], ""),
-            *_red(each.calls),
+            (moment(each.time - 0.001)[-8:-3], ""),  # The minute that ends then.
+            *_red(each.calls)[:2],
+            (_duration(each.calls.p99_s), ""),
             (_rate(each.events.per_s), ""),
             _count(each.lag_events),
             (_rate(each.workflows.per_s), ""),
@@ -218,7 +222,9 @@ def _history_table(past: History) -> _Table:
         ]
         for each in past.points
     ]
-    return _Table(("UTC", "calls/s", *_RED, "events/s", "lag", "runs/s", "CPU", "memory", "stall"), rows)
+    return _Table(
+        ("UTC", "calls/s", "errors", "p99", "event/s", "lag", "runs/s", "CPU", "memory", "stall"), rows
+    )
 
 
 def _red(red: Red) -> list[Cell]:

@@ -146,7 +146,7 @@ def test_a_simulated_node_counts_but_samples_nothing() -> None:
 def watch(command: list[str]) -> bytes:
     """Run a command on a terminal until it has drawn twice, and interrupt it."""
     ours, theirs = pty.openpty()
-    seen, environment = b"", {**os.environ, "TERM": "xterm", "LINES": "40"}
+    seen, environment = b"", {**os.environ, "TERM": "xterm", "LINES": "40", "PYTHONUTF8": "1"}
     with subprocess.Popen(command, stdout=theirs, env=environment) as process:
         os.close(theirs)
         while seen.count(b"Shop.buy") < 2:
@@ -181,6 +181,8 @@ async def test_the_command(tmp_path: Path) -> None:
         assert "shipping/orders" in (await run("--once")).stdout
         assert json.loads((await run("--json")).stdout)["workflows"][0]["name"] == "checkout"
         assert " MB" in (await run("--history")).stdout
-        assert b"\x1b[?1049l" in await asyncio.to_thread(watch, command)  # It restores the screen.
+        seen = await asyncio.to_thread(watch, command)
+        assert "█".encode() in seen
+        assert b"\x1b[?1049l" in seen  # It restores the screen.
     assert "no node of shop" in (await run()).stderr
     assert "from 1 to 300 seconds" in (await run("--window=nan")).stderr
