@@ -25,7 +25,7 @@ from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
 from ..runtime import Block, NodeConfig, Retention
 from .blocks import BLOCKS
-from .data_file import DataFile, Item, Partition, Writer
+from .data_file import DataFile, Item, Partition, Writer, differences
 from .engines import open_engine, open_engines
 from .moved import Ends, Move, move_key, read_move, serve_moved, write_move
 from .moved_log import MovedLog, copied, original
@@ -341,7 +341,7 @@ class _Round:
         """Compare everything once."""
         audit = f"{self._target.app}/audit/"
         extends_audit = self._write and await self._continues_log(audit)
-        async for wanted, there in _differences(self._wanted(), self._target.entries()):
+        async for wanted, there in differences(self._wanted(), self._target.entries()):
             item = wanted or there
             if item and item.key.startswith(audit) and (there is not None or not extends_audit):
                 continue
@@ -489,21 +489,3 @@ async def _nothing() -> AsyncIterator[tuple[int, Stored]]:
     empty: tuple[tuple[int, Stored], ...] = ()
     for each in empty:
         yield each
-
-
-async def _differences(
-    wanted: AsyncIterator[Item], there: AsyncIterator[Item]
-) -> AsyncIterator[tuple[Item | None, Item | None]]:
-    """Yield what is wanted and not there, or there with another value, and what is there and not wanted."""
-    one, other = await anext(wanted, None), await anext(there, None)
-    while one is not None or other is not None:
-        if other is None or (one is not None and one.key < other.key):
-            yield one, None
-            one = await anext(wanted, None)
-        elif one is None or other.key < one.key:
-            yield None, other
-            other = await anext(there, None)
-        else:
-            if (one.value, one.kept_s > 0) != (other.value, other.kept_s > 0):
-                yield one, other
-            one, other = await anext(wanted, None), await anext(there, None)

@@ -17,7 +17,7 @@ import msgspec
 from ..errors import CorruptData, NotFound
 from ..ports.log import Stored
 
-__all__ = ["DataFile", "End", "Item", "Partition", "Writer"]
+__all__ = ["DataFile", "End", "Item", "Partition", "Writer", "differences"]
 
 _FORMAT = 1
 
@@ -207,3 +207,21 @@ class Writer:
     def close(self) -> None:
         """Close the file, finished or not. Idempotent."""
         self._file.close()
+
+
+async def differences(
+    wanted: AsyncIterator[Item], there: AsyncIterator[Item]
+) -> AsyncIterator[tuple[Item | None, Item | None]]:
+    """Yield what is wanted and not there, or there with another value, and what is there and not wanted."""
+    one, other = await anext(wanted, None), await anext(there, None)
+    while one is not None or other is not None:
+        if other is None or (one is not None and one.key < other.key):
+            yield one, None
+            one = await anext(wanted, None)
+        elif one is None or other.key < one.key:
+            yield None, other
+            other = await anext(there, None)
+        else:
+            if (one.value, one.kept_s > 0) != (other.value, other.kept_s > 0):
+                yield one, other
+            one, other = await anext(wanted, None), await anext(there, None)
