@@ -11,6 +11,7 @@ a client span and a server span of the OpenTelemetry SDK, with Coterie's tracing
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
 import tempfile
@@ -87,6 +88,11 @@ async def _measure(calls: int, settings: dict[str, Any], provider: TracerProvide
         await node.start()
         async with connect(app, config=config) as connection:
             await call(0)
+            for runtime in (node.runtime, connection.runtime):  # Start the threads that export.
+                if (tracer := runtime.operations.tracer) is not None:
+                    tracer.start("warm-up", "internal", {}).end()
+            await asyncio.sleep(0.1)
+            gc.collect()  # Or this candidate pays for the garbage of the last one.
             began = time.process_time()
             await asyncio.gather(*(caller() for _ in range(IN_FLIGHT)))
             if provider is not None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from msgspec.structs import replace
+
 from ..context import Metadata
 from ..telemetry.tracing import Span, SpanContext, Tracer
 from .exchange import Exchange
@@ -51,7 +53,7 @@ def _sample(
         if not tracer.samples(exchange.path):
             return tracer.unsampled()
     elif not (parent.sampled and tracer.follows("HTTP clients")):
-        parent = parent._replace(sampled=False)
+        parent = replace(parent, sampled=False)
         if not tracer.delegates:
             return parent
     route = exchange.root + exchange.path

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, ClassVar
 
+from ..ports.usage import Usage
 from ..runtime import Block, Runtime
 from ..telemetry import Family, counter, gauge, otlp
 from ..telemetry.spans import Search, SpanBuffer
@@ -56,6 +57,10 @@ class TracingBlock(Block):
         if self.export is not None and self.tracer.export is not None:
             self.tracer.export = None
             await asyncio.to_thread(self.export.close, _FLUSH_S)
+
+    def queues(self) -> Iterable[Usage]:
+        if self.export is not None:
+            yield Usage("span_export", "", len(self.export.queue), self.export.capacity)
 
     def collect(self) -> Iterable[Family]:
         tracer = self.tracer

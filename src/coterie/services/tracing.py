@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ def span_name(method: MethodSpec) -> str:
     return f"{method.service}/{method.name}"
 
 
+@cache
 def _attributes(name: str) -> Attributes:
     return {"rpc.system.name": "coterie", "rpc.method": name}
 

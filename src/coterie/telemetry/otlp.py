@@ -86,7 +86,7 @@ class SpanExport:
         self._dropped = dropped
         dropped.add(("export_failed",), 0)  # The thread must not add a label during a scrape.
         self._wake = threading.Event()
-        self._closing = False
+        self._closing = self._abandoned = False
         self._thread = threading.Thread(target=self._run, args=(app, node), name="coterie-spans", daemon=True)
 
     def add(self, span: SpanData, state: str | None) -> None:
@@ -106,7 +106,7 @@ class SpanExport:
         self._wake.set()
         if self._thread.is_alive():
             self._thread.join(timeout_s)
-        self.queue.clear()
+        self._abandoned = True
 
     def _run(self, app: str, node: str) -> None:
         try:
@@ -115,22 +115,16 @@ class SpanExport:
             _log.exception("traces are not exported: check the OTEL_EXPORTER_OTLP_* variables")
 
     def _export(self, described: Resource) -> None:
-        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-        from opentelemetry.sdk.trace.export import SpanExporter, SpanExportResult
+        from .otlp_spans import SpanSender
 
-        from .otel import readable
-
-        exporter: SpanExporter = OTLPSpanExporter()
-        while self.queue or not self._closing:
+        sender = SpanSender(described)
+        while not self._abandoned and (self.queue or not self._closing):
             if len(self.queue) < self._batch and not self._closing:
                 self._wake.wait(self._delay_s)
                 self._wake.clear()
-            batch = []
-            with suppress(IndexError):
-                for _ in range(self._batch):
-                    batch.append(readable(*self.queue.popleft(), described))  # noqa: PERF401 - ends by an error
-            if not batch or exporter.export(batch) is SpanExportResult.SUCCESS:
+            batch = [self.queue.popleft() for _ in range(min(self._batch, len(self.queue)))]
+            if not batch or sender.send(batch):
                 self.exported += len(batch)
             else:
                 self._dropped.add(("export_failed",), len(batch))
-        exporter.shutdown()
+        sender.close()

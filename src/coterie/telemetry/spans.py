@@ -151,7 +151,7 @@ class SpanBuffer:
 
     def __init__(self, dropped: Counter, slow_s: float, max_bytes: int = MAX_BYTES) -> None:
         self.latest: deque[SpanData] = deque(maxlen=1000)
-        """The spans that ended last, for exemplars."""
+        """The sampled spans that ended last, for exemplars. The tracer adds them."""
         self._dropped = dropped
         self._slow_s = slow_s
         self._recent, self._notable = _Pool(), _Pool()
@@ -162,13 +162,13 @@ class SpanBuffer:
         """About how much memory the spans take."""
         return self._recent.size + self._notable.size
 
-    def add(self, span: SpanData) -> None:
-        """Keep a span."""
+    def add(self, span: SpanData) -> bool:
+        """Keep a span. Return False if it has text that cannot be encoded."""
         try:
             line = _encode(span) + b"\n"
         except UnicodeEncodeError:
             self._dropped.add(("invalid",))
-            return
+            return False
         recent, part = self._recent, TraceSummary.of(span)
         trace = recent.take(span.trace_id) or self._notable.take(span.trace_id)
         if trace is None:
@@ -176,7 +176,7 @@ class SpanBuffer:
         elif trace.size > _MAX_TRACE_BYTES:
             self._dropped.add(("trace_too_large",))
             recent.put(trace)
-            return
+            return True
         else:
             trace.summary.merge(part)
             trace.lines += line
@@ -184,9 +184,9 @@ class SpanBuffer:
             trace.causes += tuple(link.trace_id for link in span.links)
         trace.size += len(line) * 9 // 8 + 100 * len(span.links)  # A bytearray allocates an eighth more.
         recent.put(trace)
-        self.latest.append(span)
         if recent.size > self._recent_bytes:
             self._evict(span.start)
+        return True
 
     def _evict(self, now: float) -> None:
         while self._recent.size > self._recent_bytes:

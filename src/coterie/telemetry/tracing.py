@@ -11,8 +11,9 @@ import random
 import re
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ..context import CURRENT, Call, Metadata, enter, leave
@@ -42,7 +43,7 @@ _TRACESTATE = re.compile(r"[\t -~]{1,512}")
 _NO_METADATA = Metadata()
 
 
-class SpanContext(NamedTuple):
+class SpanContext(Struct, frozen=True, gc=False):
     """What a `traceparent` and a `tracestate` say."""
 
     trace_id: str
@@ -202,12 +203,13 @@ class Tracer:
         self._ratio = ratio
         self._incoming_per_s = incoming_per_s
         self._random = random.Random(seed)  # noqa: S311 - trace ids are not secrets
+        self._chance = self._random.random
         self._due: dict[str, float] = {}
 
     def samples(self, name: str) -> bool:
         """Decide whether to record a new trace. `name` is an operation that the program declares."""
         if self._ratio is not None:
-            return self._random.random() < self._ratio
+            return self._chance() < self._ratio
         return self.monotonic() >= self._due.get(name, 0.0) and self._admits(name, 1.0, _BURST)
 
     def _admits(self, name: str, per_s: float, burst: float) -> bool:
@@ -237,7 +239,7 @@ class Tracer:
         """Return the metadata of a call from outside the app, with its context checked and limited."""
         if (context := self.extract(metadata.traceparent, metadata.tracestate)) is None:
             return replace(metadata, traceparent=None, tracestate=None, request_id=None)
-        context = context._replace(sampled=context.sampled and self.follows(source))
+        context = replace(context, sampled=context.sampled and self.follows(source))
         request_id = metadata.request_id and _text(metadata.request_id)
         return replace(
             metadata, traceparent=context.traceparent, tracestate=context.state, request_id=request_id
@@ -261,13 +263,21 @@ class Tracer:
         links: tuple[Link, ...] = (),
     ) -> Span:
         """Start a span, in a new trace unless it has a `parent`. The caller has decided to sample it."""
-        new = self._random.randbytes
+        bits = self._random.getrandbits
         if parent is None:
-            trace_id, parent_id, state = new(16).hex(), "", None
+            trace_id, parent_id, state = bits(128).to_bytes(16).hex(), "", None
         else:
             trace_id, parent_id, state = parent.trace_id, parent.span_id, parent.state
         data = SpanData(
-            trace_id, new(8).hex(), parent_id, name, kind, self.node, self.time(), attributes, links
+            trace_id,
+            bits(64).to_bytes(8).hex(),
+            parent_id,
+            name,
+            kind,
+            self.node,
+            self.time(),
+            attributes,
+            links,
         )
         return self._track(Span(self, data, state))
 
@@ -287,8 +297,8 @@ class Tracer:
     def record(self, data: SpanData, state: str | None = None) -> None:
         """Keep a span that has ended, and queue it for export."""
         self.recorded += 1
-        self.buffer.add(data)
-        if self.export is not None:
+        self.buffer.latest.append(data)
+        if self.buffer.add(data) and self.export is not None:
             self.export(data, state)
 
     def keep_unsampled(self, name: str, call: Call, duration_s: float, error: str) -> None:
@@ -306,7 +316,6 @@ class Tracer:
         )
         data.duration_s, data.error = duration_s, error
         self.buffer.add(data)
-        self.buffer.latest.pop()  # An exemplar must not point at a trace that the collector lacks.
 
     def in_progress(self) -> SpanBuffer:
         """Return the spans that have not ended, with their duration so far."""
@@ -321,7 +330,7 @@ class Tracer:
 
 def outgoing(metadata: Metadata | None, parent: Span, child: Span | None) -> Metadata:
     """Return `metadata` with the context of `child`. Without a child, the trace continues unsampled."""
-    context = parent.context._replace(sampled=False) if child is None else child.context
+    context = replace(parent.context, sampled=False) if child is None else child.context
     return replace(metadata or _NO_METADATA, traceparent=context.traceparent, tracestate=context.state)
 
 
