@@ -138,6 +138,14 @@ _NODE = (
     click.option("--log-format", metavar="text|color|json", help="How log lines are written."),
     click.option("--zone", metavar="NAME", help="Where the node is, for callers that prefer what is near."),
     click.option("--weight", type=float, metavar="NUMBER", help="Its share of the calls beside the others'."),
+    click.option("--tracing", metavar="on|off", help="Whether to record traces."),
+    click.option(
+        "--trace-sample", type=float, metavar="SHARE", help="The share of traces to record, 0 to 1."
+    ),
+    click.option("--trace-slow-s", type=float, metavar="SECONDS", help="Slower calls always leave a span."),
+    click.option(
+        "--trace-incoming-per-s", type=float, metavar="NUMBER", help="How many traces others may force."
+    ),
 )
 
 

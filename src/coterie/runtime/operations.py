@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeV
 
 from ..context import CURRENT, Call
 from ..errors import CoterieError, Outcome
-from ..telemetry.tracing import Span, Tracer, entered
+from ..telemetry.tracing import Span, Tracer, cleaned, entered
 from .events import PolicyEvent
 
 if TYPE_CHECKING:
@@ -189,7 +189,9 @@ class _SpanObserver(Observer):
         kind, name, parent = operation.kind, operation.name, self._parent
         if kind == "acquire":  # The name of a lock often holds an id, and the name of a span should not.
             spec = operation.subject
-            self._span = parent.child(f"acquire {spec.kind}", "internal", {"coterie.lock.name": spec.name})
+            self._span = parent.child(
+                f"acquire {spec.kind}", "internal", cleaned({"coterie.lock.name": spec.name})
+            )
         elif kind == "transaction":
             self._span = parent.child(f"transaction {name}", "internal", {})
         else:
@@ -203,7 +205,9 @@ class _SpanObserver(Observer):
     def ended(self, operation: Operation) -> None:
         error = None if operation.outcome == "ok" else operation.error
         if self._scope is not None:
-            self._scope.__exit__(error and type(error), error, error and error.__traceback__)
+            self._scope.__exit__(
+                None if error is None else type(error), error, getattr(error, "__traceback__", None)
+            )
         elif self._span is not None:
             self._span.end(error)
 
