@@ -22,7 +22,7 @@ from ..topics.facts import GroupFacts
 from ..workflows.records import Head
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
-from .text import span
+from .text import counted, span
 
 __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
 
@@ -224,7 +224,7 @@ def _locks(facts: Facts) -> Iterator[Finding]:
             continue
         # A request only says when it was made, so the time includes its wait.
         if (held_s := facts.now - holders[0].request.since) >= _HELD_S:
-            waiting = _counted(len(queue.requests) - len(holders), "task")
+            waiting = counted(len(queue.requests) - len(holders), "task")
             summary = f"{holders[0]} still holds the {queue} after {span(held_s)}, with {waiting} waiting"
             yield finding("lock_held", summary, queue.name, kind=queue.kind, token=holders[0].version)
 
@@ -240,7 +240,7 @@ def _jobs(facts: Facts) -> Iterator[Finding]:
 def _workflows(facts: Facts) -> Iterator[Finding]:
     if facts.parked:
         first, count = facts.parked[0], len(facts.parked)
-        many = f"{_counted(count, 'run', MAX_COUNTED)} are parked, among them {first.path}"
+        many = f"{_at_least(count, 'run')} are parked, among them {first.path}"
         summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
         yield finding("parked_workflows", summary, *(head.path for head in facts.parked))
 
@@ -249,12 +249,12 @@ def _topics(facts: Facts) -> Iterator[Finding]:
     for topic, letters in sorted(facts.dead_letters.items()):
         if letters:
             group, error = letters[-1]
-            summary = f"The topic {topic} has {_counted(len(letters), 'dead letter', MAX_COUNTED)}"
+            summary = f"The topic {topic} has {_at_least(len(letters), 'dead letter')}"
             yield finding("dead_letters", f"{summary}. The group {group} failed with {error}", topic, group)
     for topic, each, growth in sorted(facts.groups, key=lambda row: (row[0], row[1].group)):
         if (age_s := each.oldest_s or 0) >= LAG_S:
             trend = f", and its lag is {'growing' if growth > 0 else 'shrinking'}" if growth else ""
-            behind = f"{_counted(each.lag, 'event')} and {span(age_s)} behind"
+            behind = f"{counted(each.lag, 'event')} and {span(age_s)} behind"
             yield finding("lag", f"The group {each.group} is {behind} on {topic}{trend}", topic, each.group)
 
 
@@ -272,14 +272,12 @@ def _logs(facts: Facts) -> Iterator[Finding]:
     covered = {"coterie.workflows", "coterie.topics", "coterie.coordination"}
     if groups := [each for each in facts.errors if each.logger not in covered or not each.type]:
         worst = max(groups, key=lambda each: each.count)
-        summary = f"{_counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
-        yield finding(
-            "errors", f"{summary}. {_counted(worst.count, 'time')} so far: {worst.message}", worst.id
-        )
+        summary = f"{counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
+        yield finding("errors", f"{summary}. The most frequent: {worst.message}", worst.id)
     if dropped := {
         m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
     }:
-        summary = f"{_listed(dropped)} dropped {_counted(sum(dropped.values()), 'log line')}"
+        summary = f"{_listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
         yield finding("logs_dropped", summary, *sorted(dropped))
 
 
@@ -296,8 +294,8 @@ def _listed(names: Iterable[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def _counted(count: int, noun: str, limit: int | None = None) -> str:
-    return f"{count:,}{' or more' if count == limit else ''} {noun}{'' if count == 1 else 's'}"
+def _at_least(count: int, noun: str) -> str:
+    return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)
 
 
 def _argument(text: str) -> str:

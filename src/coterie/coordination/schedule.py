@@ -21,7 +21,7 @@ from ..errors import Conflict, CoterieError, InvalidArgument, InvalidConfigurati
 from ..ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ..runtime import Attempts, Execution, Journal, Startable, follow
 from ..runtime.names import quoted
-from ..telemetry.logs import unexpected
+from ..telemetry.logs import redact, unexpected
 from ..telemetry.tracing import Span, entered
 from .coordination import Coordination, bound
 from .cron import Schedule, due
@@ -316,9 +316,10 @@ class JobRunner:
                 await asyncio.sleep(pause_s)
                 tries += 1
                 execution = self._execution(tick)
-                CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution))
+                span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
+                CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
                 with (
-                    entered(self._span(tries)),
+                    entered(span),
                     self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
                 ):
                     operation.result = await self._job.run(tick)
@@ -330,13 +331,14 @@ class JobRunner:
                         tick.session.delete(tick.key)
                     tick.end()
                     raise
-                failure = f"{type(error).__name__}: {error}"
+                failure = redact(f"{type(error).__name__}: {error}")
                 pause_s = self._job.policy.pause_s(error, tries)
                 name, cause = self._job.name, unexpected(error)
                 if pause_s is None:
                     _log.error("%r failed: %s", name, failure, exc_info=cause)
                 else:
                     _log.warning("%r failed; retrying in %g s: %s", name, pause_s, failure, exc_info=cause)
+            CURRENT.get().span = None
         tick.session.detach(tick.key)
         tick.end()
         while True:

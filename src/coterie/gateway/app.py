@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..context import Metadata
+from ..context import Call, Metadata, trace_ids
 from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
 from ..ports import Clock
 from ..ports.usage import Usage
@@ -265,7 +265,7 @@ class Gateway:
         return NotFound(f"there is nothing at {path!r}", hint=hint)
 
     async def _fail(self, exchange: Exchange, error: Exception) -> None:
-        problem, headers = self._problem(error, exchange.path)
+        problem, headers = self._problem(error, exchange)
         encoded = msgspec.json.encode(problem)
         if exchange.stream is not None:
             with suppress(OSError):  # The client has left, or reads nothing.
@@ -276,18 +276,25 @@ class Gateway:
                 headers = [*headers, (b"connection", b"close")]  # The rest of the body is not read.
             await exchange.respond(problem.status, PROBLEM_HEADERS + headers, encoded)
 
-    def _problem(self, error: Exception, path: str) -> tuple[Problem, ResponseHeaders]:
+    def _problem(self, error: Exception, exchange: Exchange) -> tuple[Problem, ResponseHeaders]:
         found = problem_of(error, self._backend.errors)
         if found is not None:
             return found
-        if not (identifier := logged_as(error)):
-            logged = identifier is not None or (isinstance(error, RemoteError) and error.remote_traceback)
-            level, cause = (logging.WARNING, None) if logged else (logging.ERROR, error)
-            identifier = self._backend.entropy.identifier()
-            logger.log(
-                level, "internal error %s while answering %s: %s", identifier, path, error, exc_info=cause
-            )
-        return internal_problem(identifier), []
+        return internal_problem(logged_as(error) or self._log_internal(error, exchange)), []
+
+    def _log_internal(self, error: Exception, exchange: Exchange) -> str:
+        """Log an error that no method has logged for this request, and return the id to find it by."""
+        elsewhere = logged_as(error) is not None or (
+            isinstance(error, RemoteError) and error.remote_traceback
+        )
+        level, cause = (logging.WARNING, None) if elsewhere else (logging.ERROR, error)
+        ids, own = trace_ids(), trace_ids(Call("", {}, None, exchange.metadata))
+        if ids and own and ids.request_id == own.request_id:  # The line gets the id, and repeats are counted.
+            logger.log(level, "internal error at %s: %s", exchange.path, error, exc_info=cause)
+            return ids.request_id
+        identifier = self._backend.entropy.identifier()
+        logger.log(level, "internal error %s at %s: %s", identifier, exchange.path, error, exc_info=cause)
+        return identifier
 
     def _count(self, exchange: Exchange, method: MethodSpec | None, seconds: float) -> None:
         # Clients must not be able to make up labels: all unknown paths count under "".

@@ -18,6 +18,7 @@ from .. import errors as _errors
 from ..codec import UNENCODABLE, Codec, codec_for, encode_hook
 from ..errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
 from ..ports.wire import Failure
+from ..telemetry.logs import redact
 
 __all__ = ["ErrorRegistry"]
 
@@ -101,7 +102,8 @@ class ErrorRegistry:
         else:
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             code, detail = RemoteError.code, _encode(name)
-            trace = _text("".join(traceback.format_exception(error))[-_MAX_TRACEBACK:])
+            message = _text(redact(str(error)))  # Callers and journals may not know this node's secrets.
+            trace = _text(redact("".join(traceback.format_exception(error)))[-_MAX_TRACEBACK:])
         return Failure(code, message, hint=hint, outcome=outcome, detail=detail, traceback=trace)
 
     def from_failure(self, failure: Failure) -> Exception:

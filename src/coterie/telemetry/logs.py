@@ -65,7 +65,7 @@ def conceal(name: str, *values: str) -> None:
         _secrets.setdefault(name, deque(maxlen=4)).append(tuple(forms))
 
 
-def redact(text: str, limit: int) -> str:
+def redact(text: str, limit: int = 100_000) -> str:
     """Return about `limit` characters of `text` at most, without secrets, URL passwords and bearer tokens."""
     known = {form for kept in tuple(_secrets.values()) for forms in tuple(kept) for form in forms}
     for secret in sorted(known, key=len, reverse=True):  # One may contain another.
@@ -80,9 +80,9 @@ def redact(text: str, limit: int) -> str:
 def unexpected(error: BaseException) -> BaseException | None:
     """Return `error` as the `exc_info` of a line, or None if its message says it all.
 
-    That is so for Coterie's own errors. A `RemoteError` was logged on the node where it happened.
+    That is so for Coterie's own errors, and for those that were logged where they happened.
     """
-    return None if isinstance(error, CoterieError) else error
+    return None if isinstance(error, CoterieError) or logged_as(error) is not None else error
 
 
 def mark_logged(error: BaseException) -> None:

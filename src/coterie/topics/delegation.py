@@ -6,6 +6,7 @@ and the assistant commits under that. So effects happen once in the same way as 
 
 from __future__ import annotations
 
+import logging
 import traceback
 from collections.abc import Sequence
 
@@ -15,14 +16,16 @@ from ..errors import Fenced, Outcome, Unavailable
 from ..ports.log import Stored
 from ..ports.store import Check, Fence
 from ..runtime import Runtime, ask
+from ..telemetry.logs import mark_logged, redact, unexpected
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .groups import Ownership
-from .handling import Handler, Undecodable, printable
+from .handling import Handler, Undecodable
 from .keys import Keys
 from .outages import OUTAGES
 
 __all__ = ["assist", "delegate"]
 
+_log = logging.getLogger("coterie.topics")
 _MAX_TIMEOUT_S = 86400.0
 
 
@@ -65,7 +68,9 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
             kinds = (name for name, kind in _ERRORS.items() if isinstance(error, kind))
             outcome = "outage" if isinstance(error, OUTAGES) else next(kinds, "failed")
             text = f"{type(error).__name__}: {error}"
-            return _Result(journal.keys, outcome, printable(text), printable(traceback.format_exc()))
+            if outcome == "failed" and unexpected(error) is not None:
+                _log.warning("%s failed: %s", subscription.name, text, exc_info=error)
+            return _Result(journal.keys, outcome, redact(text), redact(traceback.format_exc()))
         return _Result(journal.keys)
 
     runtime.control.serve(f"handle {subscription.name}", _Task, handle)
@@ -87,4 +92,5 @@ async def delegate(
     if result.outcome != "handled":
         failure = _ERRORS[result.outcome](result.error)
         failure.add_note(result.trace)
+        mark_logged(failure)  # By the assistant.
         raise failure

@@ -20,7 +20,7 @@ from ..ports.log import Record, Stored
 from ..ports.store import Put
 from ..runtime import Operation, Runtime
 from ..telemetry import Counter, Meter
-from ..telemetry.logs import unexpected
+from ..telemetry.logs import redact, unexpected
 from ..telemetry.tracing import UNTRACED, Span, Tracer
 from .events import OMITTED, RESERVED, encode, event_of
 from .subscription import Subscription
@@ -151,8 +151,8 @@ class Handler:
             "partition": str(partition),
             "offset": str(event.offset),
             "attempts": str(attempt),
-            "error": printable(f"{type(error).__name__}: {error}"[:_MAX_ERROR]),
-            "trace": printable("".join(traceback.format_exception(error))[-_MAX_ERROR:]),
+            "error": redact(f"{type(error).__name__}: {error}")[:_MAX_ERROR],
+            "trace": redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:],
         }
         kept = [each for each in record.headers if each[0] not in RESERVED]
         assert subscription.dead_letter is not None  # noqa: S101 - or `failed` would not give up
@@ -171,8 +171,3 @@ class Handler:
             subscription.name, event.offset, partition, subscription.dead_letter, attempt, error,
             exc_info=unexpected(error),
         )  # fmt: skip
-
-
-def printable(text: str) -> str:
-    """Return text that can be encoded, whatever an error has put into it."""
-    return text.encode(errors="backslashreplace").decode()

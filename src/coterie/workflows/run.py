@@ -30,7 +30,7 @@ from ..resilience import Retry
 from ..resilience.stepping import within
 from ..runtime import GlobalTransactions, Record, SelfRecording, read_all
 from ..runtime.tenancy import tenant_prefix
-from ..telemetry.logs import unexpected
+from ..telemetry.logs import redact, unexpected
 from ..telemetry.tracing import UNTRACED, Span
 from .body import PlayedBody, Stuck
 from .ownership import SILENT, OwnedRun, is_cancelled
@@ -384,7 +384,7 @@ class Run(OwnedRun, Player):
 
 
 def _text(error: BaseException) -> str:
-    return clipped(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}")
+    return clipped(redact(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}"))
 
 
 def _late(call: StepCall) -> DeadlineExceeded:

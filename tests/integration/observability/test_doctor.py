@@ -20,7 +20,7 @@ from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
 from coterie.admin.checks import CHECKS
 from coterie.admin.cluster import members_of
 from coterie.admin.diagnosis import Facts, Finding, diagnose, finding
-from coterie.admin.doctor import doctor
+from coterie.admin.doctor import doctor, gather
 from coterie.background import cancel_and_wait
 from coterie.cli.main import _cli
 from coterie.detection import DetectionBlock
@@ -234,6 +234,28 @@ async def test_calls_that_fail() -> None:
         healthy.set()
         while "breaker_open" in await clinic.checks():
             await asyncio.gather(bank.charge(), asyncio.sleep(0.02), return_exceptions=True)
+
+
+async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The doctor may run on a machine that does not know the secrets, and so cannot mask them."""
+    monkeypatch.setenv("COTERIE_SECRET_LEAKY", "leaky-password")
+    app = App("a")
+    secret, orders = app.secret("leaky"), app.topic("orders", int, partitions=1)
+
+    async def leak(_: int) -> None:
+        raise ValueError(secret.reveal())
+
+    orders.subscribe(group="g", retry=Retry(attempts=1))(leak)
+    app.every(0.1)(leak)
+    flow = app.workflow(leak)
+    async with Clinic(app) as clinic:
+        await orders.publish(1)
+        await flow.start(1)
+        for check in ("dead_letters", "parked_workflows", "job_failed"):
+            await clinic.finds(check)
+        facts = await gather(clinic.nodes[0].runtime)
+    failure = app.errors.to_failure(ValueError(secret.reveal()))
+    assert secret.reveal() not in repr(facts) + failure.message + failure.traceback
 
 
 async def test_a_secret_that_cannot_be_read_any_more(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from coterie import App, InvalidArgument, NotFound, RemoteError, Retry, idempotent, step
 from coterie.admin.logs import errors, log_levels, set_log_level
-from coterie.context import CURRENT, current
+from coterie.context import CURRENT, current, trace_ids
 from coterie.node import NodeConfig, connect
 from coterie.testing import Cluster
 
@@ -102,8 +102,11 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
 
     inner, events = own.client(Inner), own.topic("events", int, partitions=1)
 
+    traces: list[str] = []
+
     async def work(_: int) -> None:
         if len(raised) < 2:
+            traces.append(ids.trace_id if (ids := trace_ids()) else "")
             await (inner.fail() if through_service else bug())
 
     @own.workflow
@@ -121,6 +124,41 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
         while "bug 2" not in caplog.text:
             await asyncio.sleep(0.01)
     assert tracebacks(caplog) == raised
+    logged = [vars(each)["coterie_trace_id"] for each in caplog.records if each.exc_info]
+    assert all(trace in {"", line} for trace, line in zip(traces, logged, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("safeguard", "way"),
+    [
+        ("services.dispatch.log_undeclared", "local"),
+        ("services.outcomes.mark_logged", "remote"),
+        ("services.outcomes.mark_logged", "mounted"),
+    ],
+)
+async def test_a_broken_dispatcher_logs_never_or_twice(
+    safeguard: str, way: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"coterie.{safeguard}", lambda *_: None)
+    with pytest.raises(AssertionError):
+        await test_whoever_calls(way, "plain", caplog)
+
+
+async def test_a_handler_that_runs_for_the_owner_of_a_partition(caplog: pytest.LogCaptureFixture) -> None:
+    own = App("assisted")
+    events, sent = own.topic("events", int, partitions=1), 0
+
+    @events.subscribe(group="group", retry=Retry(attempts=1), concurrency=1, ordered=False)
+    async def handle(_: int) -> None:
+        await asyncio.sleep(0.05)
+        await bug()
+
+    async with Cluster(own, nodes=2, lease_s=60):
+        while len(set(raised)) < 2:
+            sent += len(await asyncio.gather(*map(events.publish, range(10))))
+            while caplog.text.count(" went to ") < sent:
+                await asyncio.sleep(0.01)
+    assert sorted(tracebacks(caplog)) == sorted(raised)
 
 
 async def test_errors_are_grouped_across_nodes() -> None:
