@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import deque
 
 import msgspec
@@ -115,7 +114,7 @@ class HealthBlock(Block):
             probe=self._found if now - self._found_at < _PROBE_VALID_S else Probe(),
             deaths=[Death(each.id, each.name, now - at) for each, at in self._deaths if now - at < DEATHS_S],
             policies=[PolicyEvent(*key) for key, at in self._trouble.latest.items() if now - at < RECENT_S],
-            dropped_lines=LogHandler.dropped if time.time() - LogHandler.dropped_at < RECENT_S else 0,
+            dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
         )
 
     async def _probe(self, peers: list[Member]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterable
 
 import msgspec
@@ -52,7 +51,7 @@ class LogBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self._groups = runtime.bindings[ErrorGroups] = ErrorGroups(runtime.name)
+        self._groups = runtime.bindings[ErrorGroups] = ErrorGroups(runtime.name, runtime.ports.clock.time)
         self._timer: asyncio.TimerHandle | None = None
         self._until: float | None = None
         add_context()
@@ -62,7 +61,7 @@ class LogBlock(Block):
         runtime.control.answer("log_levels", self._levels)
 
     async def _errors(self, since_s: float) -> NodeErrors:
-        return NodeErrors(self._groups.since(time.time() - since_s), self._groups.dropped)
+        return NodeErrors(self._groups.since(self.runtime.ports.clock.time() - since_s), self._groups.dropped)
 
     async def _change(self, change: LevelChange) -> NodeLevels:
         levels = parse_levels(change.levels)

@@ -18,7 +18,6 @@ from .. import errors as _errors
 from ..codec import UNENCODABLE, Codec, codec_for, encode_hook
 from ..errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
 from ..ports.wire import Failure
-from ..telemetry.logs import redact
 
 __all__ = ["ErrorRegistry"]
 
@@ -100,6 +99,8 @@ class ErrorRegistry:
             code = error.code
             detail = b"" if error.retry_after_s is None else _encode(error.retry_after_s)
         else:
+            from ..telemetry.logs import redact  # `import coterie` does not load `logging`.
+
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             code, detail = RemoteError.code, _encode(name)
             message = _text(redact(str(error)))  # Callers and journals may not know this node's secrets.

@@ -147,17 +147,18 @@ class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):
 class ErrorGroups:
     """The errors that one node has logged. It keeps the `MAX_GROUPS` groups that occurred last."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, time: Callable[[], float]) -> None:
         self.total: int = 0
         self.dropped: int = 0
         """How many groups had to make room."""
         self._node = node
+        self._time = time
         self._groups: dict[str, ErrorGroup] = {}
         self._lock = threading.RLock()
 
     def add(self, record: logging.LogRecord, trace: str, request: str) -> None:
         """Count `record`. Any thread may call this."""
-        (id_, kind, where), error, now = origin(record), exception_of(record), record.created
+        (id_, kind, where), error, now = origin(record), exception_of(record), self._time()
         with self._lock:
             old = self._groups.get(id_)
             recent = old if old and int(old.last) == int(now) else None  # Formatting a traceback is slow.

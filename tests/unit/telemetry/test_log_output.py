@@ -128,7 +128,7 @@ def test_a_blocked_sink_holds_nobody_up_and_every_line_is_written_or_counted(
 
 
 def test_error_groups_are_bounded_and_keep_what_recurs() -> None:
-    groups = ErrorGroups("n")
+    groups = ErrorGroups("n", lambda: 1.0)
     for number in range(1, 1001):
         for line in (number, 0):
             groups.add(logging.makeLogRecord({"msg": "x" * 2000, "lineno": line}), f"t{number}", "")
