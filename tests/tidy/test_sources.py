@@ -24,6 +24,7 @@ TEXTS = {path.relative_to(PACKAGE).as_posix(): path.read_text() for path in sort
 MAX_FILE_LINES = 500
 MAX_FUNCTION_LINES = 65
 MAY_ASK_THE_MACHINE = ("engines/", "cli/", "testing/")
+MAY_ASK_THE_MACHINE += ("telemetry/log_output.py",)  # Its thread serves the process, and no node.
 INSTALLED = ["starlette", "uvicorn", "rich", "click", "sqlite3", "prometheus_client", "pydantic", "uvloop"]
 NOT_TO_DECLARE = ["asyncio", "ssl", "logging", "pathlib", "urllib.parse", "zoneinfo", "difflib"]
 
