@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
+from ..errors import CoterieError
 from ..runtime import Runtime
 from ..version import __version__
-from .chaos import address_file
+from .chaos import faults
 from .registry import query
 
 __all__ = ["About", "about"]
@@ -30,7 +33,9 @@ class About(msgspec.Struct, frozen=True):
 @query("status")
 async def about(runtime: Runtime) -> About:
     """Describe the app without asking any other node, or the engine."""
-    app, now = runtime.app, runtime.ports.clock.time()
-    return About(
-        app.name, app.target, __version__, runtime.name, address_file(app.name, runtime.config).exists(), now
-    )
+    chaos = False
+    with suppress(CoterieError):
+        await faults(runtime)
+        chaos = True
+    app = runtime.app
+    return About(app.name, app.target, __version__, runtime.name, chaos, runtime.ports.clock.time())

@@ -31,6 +31,7 @@ _NODE = click.Argument(["node"])
 _SIDES = click.Argument(["side"]), click.Argument(["other"], default="")
 _FOR = click.Option(
     ["--for", "for_s"],
+    metavar="TIME",
     default="30s",
     show_default=True,
     callback=partial(seconds, most="10m"),
@@ -38,6 +39,7 @@ _FOR = click.Option(
 )
 _BY = click.Option(
     ["--by", "delay_s"],
+    metavar="TIME",
     default="200ms",
     show_default=True,
     callback=partial(seconds, least="1ms", most="10s"),

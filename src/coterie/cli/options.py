@@ -74,6 +74,7 @@ _AUDITED_PARAMETERS = (
     "number",
     "node",
     "side",
+    "other",
     "tenant",
     "lifetime_s",
     "file",

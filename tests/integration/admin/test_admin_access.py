@@ -129,3 +129,14 @@ async def test_a_node_alone_injects_no_fault() -> None:
     async with serving() as (_, api):
         assert not (await api("about"))["chaos"]
         assert "development only" in (await api.post("kill_node", node="one")).text
+
+
+async def test_the_files_need_no_login_and_no_other_file_is_served() -> None:
+    async with serving(login=True) as (_, api):
+        page = await api.http.get("/console", follow_redirects=True)
+        assert (page.status_code, page.headers["content-encoding"]) == (200, "gzip")
+        assert "default-src 'none'" in page.headers["content-security-policy"]
+        again = await api.http.get("/console/", headers={"if-none-match": page.headers["etag"]})
+        assert again.status_code == 304
+        assert (await api.http.get("/console/..%2Fadmin.py")).status_code == 404
+        assert (await api.post("about")).status_code == 401

@@ -63,6 +63,7 @@ async def test_each_fault_is_real_and_ends(tmp_path: Path) -> None:
         first, _, third = sorted([await ready() for _ in range(3)], key=lambda event: event["node"])
         async with httpx.AsyncClient(base_url=first["http"], timeout=60) as http:
             api = Api(http)
+            assert (await api("about"))["chaos"]
             assert "zone:b" in (await api.post("kill_node", node="desk-9")).text
             assert "<= 600" in (await api.post("pause_node", node="desk-2", for_s=601)).text
 
