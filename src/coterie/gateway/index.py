@@ -95,7 +95,7 @@ def html_index(backend: Backend, config: GatewayConfig, root: str) -> bytes:
         backend.app_name,
         element("h1", backend.app_name),
         element("p", f"node {backend.name}", class_="soft"),
-        element("nav", [element("a", name, href=f"{root}/{name}") for name in _LINKS]),
+        element("nav", [element("a", name, href=f"{root}/{name}") for name in ("console", *_LINKS)]),
         [_service(service, document, root) for service in backend.services.values()],
     ).encode()
 

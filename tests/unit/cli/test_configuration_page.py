@@ -18,7 +18,7 @@ CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificate
 CLUSTER |= {"tls_members", "tls_peers"}
 TAKES = {
     "run": set(OPTIONS),
-    "config": set(OPTIONS),
+    "config list": set(OPTIONS),
     "up": set(OPTIONS) - {"name"},
     "call": CLUSTER,
     "status": CLUSTER,
