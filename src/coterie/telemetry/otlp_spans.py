@@ -34,6 +34,8 @@ class SpanSender:
         """Return whether the collector took the batch. Blocks while the exporter retries."""
         try:
             return bool(self._exporter._client.export(self.encode(batch).SerializeToString()).success)  # noqa: SLF001
+        except ValueError:  # An id or a text cannot be encoded.
+            return False
         except (AttributeError, TypeError):
             spans = [readable(span, state, self._resource) for span, state in batch]
             return self._exporter.export(spans) is SpanExportResult.SUCCESS

@@ -20,6 +20,8 @@ Attributes: TypeAlias = Mapping[str, str | bool | int | float]
 RETENTION_S = 3600.0
 MAX_BYTES = 16_000_000
 _MAX_TRACE_BYTES = 1_000_000
+_BATCH = 64
+"""Spans are indexed in batches: code that runs only once in a while finds the processor's caches cold."""
 _OVERHEAD_BYTES = 600
 """What a trace takes in memory besides its encoded spans."""
 
@@ -152,6 +154,7 @@ class SpanBuffer:
     def __init__(self, dropped: Counter, slow_s: float, max_bytes: int = MAX_BYTES) -> None:
         self.latest: deque[SpanData] = deque(maxlen=1000)
         """The sampled spans that ended last, for exemplars. The tracer adds them."""
+        self._pending: list[SpanData] = []
         self._dropped = dropped
         self._slow_s = slow_s
         self._recent, self._notable = _Pool(), _Pool()
@@ -160,15 +163,26 @@ class SpanBuffer:
     @property
     def size_bytes(self) -> int:
         """About how much memory the spans take."""
+        self._flush()
         return self._recent.size + self._notable.size
 
-    def add(self, span: SpanData) -> bool:
-        """Keep a span. Return False if it has text that cannot be encoded."""
+    def add(self, span: SpanData) -> None:
+        """Keep a span."""
+        self._pending.append(span)
+        if len(self._pending) >= _BATCH:
+            self._flush()
+
+    def _flush(self) -> None:
+        for span in self._pending:
+            self._index(span)
+        self._pending.clear()
+
+    def _index(self, span: SpanData) -> None:
         try:
             line = _encode(span) + b"\n"
         except UnicodeEncodeError:
             self._dropped.add(("invalid",))
-            return False
+            return
         recent, part = self._recent, TraceSummary.of(span)
         trace = recent.take(span.trace_id) or self._notable.take(span.trace_id)
         if trace is None:
@@ -176,7 +190,7 @@ class SpanBuffer:
         elif trace.size > _MAX_TRACE_BYTES:
             self._dropped.add(("trace_too_large",))
             recent.put(trace)
-            return True
+            return
         else:
             trace.summary.merge(part)
             trace.lines += line
@@ -186,7 +200,6 @@ class SpanBuffer:
         recent.put(trace)
         if recent.size > self._recent_bytes:
             self._evict(span.start)
-        return True
 
     def _evict(self, now: float) -> None:
         while self._recent.size > self._recent_bytes:
@@ -203,9 +216,11 @@ class SpanBuffer:
             self._dropped.add(("evicted",), trace.summary.spans)
 
     def _newest_first(self) -> Iterator[_Trace]:
+        self._flush()
         return chain(reversed(self._recent.values()), reversed(self._notable.values()))
 
     def _among(self, trace_ids: Iterable[str]) -> Iterator[_Trace]:
+        self._flush()
         return filter(None, (self._recent.get(each) or self._notable.get(each) for each in trace_ids))
 
     def search(self, search: Search) -> list[TraceSummary]:

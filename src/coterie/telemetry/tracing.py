@@ -39,6 +39,9 @@ _BURST = 20
 _TRACEPARENT = re.compile(
     r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 )
+_LENGTH = 55
+_SAMPLED = "13579bdf"
+"""The last digit of a `traceparent` whose flag `sampled` is set."""
 _TRACESTATE = re.compile(r"[\t -~]{1,512}")
 _NO_METADATA = Metadata()
 
@@ -63,7 +66,7 @@ class SpanContext(Struct, frozen=True, gc=False):
         if found is None or (found[5] and found[1] == "00"):
             return None
         state = state if state and _TRACESTATE.fullmatch(state) else None
-        return cls(found[2], found[3], found[4][1] in "13579bdf", state)
+        return cls(found[2], found[3], found[4][1] in _SAMPLED, state)
 
 
 class Span:
@@ -290,15 +293,21 @@ class Tracer:
         self, name: str, kind: SpanKind, attributes: Attributes, traceparent: str | None, state: str | None
     ) -> Span | None:
         """Start a span in a trace that a node of this app has sampled, or return None if it has not."""
-        parent = self.extract(traceparent, state)
-        wanted = self.delegates or (parent is not None and parent.sampled)
-        return self.start(name, kind, attributes, parent) if wanted else None
+        if self.delegates:
+            return self.start(name, kind, attributes, self.extract(traceparent, state))
+        # The node where the context entered the app has validated it.
+        if not traceparent or len(traceparent) != _LENGTH or traceparent[-1] not in _SAMPLED:
+            return None
+        return self.start(
+            name, kind, attributes, SpanContext(traceparent[3:35], traceparent[36:52], True, state)
+        )
 
     def record(self, data: SpanData, state: str | None = None) -> None:
         """Keep a span that has ended, and queue it for export."""
         self.recorded += 1
         self.buffer.latest.append(data)
-        if self.buffer.add(data) and self.export is not None:
+        self.buffer.add(data)
+        if self.export is not None:
             self.export(data, state)
 
     def keep_unsampled(self, name: str, call: Call, duration_s: float, error: str) -> None:

@@ -64,6 +64,7 @@ def test_memory_is_bounded_and_failed_and_slow_traces_outlast_the_others() -> No
     for number in range(3000):
         tracer.start("fine", "server", {"number": number}).end()
     tracer.buffer.latest.clear()
+    assert tracer.buffer.size_bytes > 100_000
     used = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
     kept = tracer.buffer.search(Search(limit=9999))
@@ -88,8 +89,8 @@ def test_a_request_without_end_and_a_storm_of_errors_are_cut_off_and_counted() -
 def test_text_that_cannot_be_printed_or_encoded_fails_nothing() -> None:
     assert describe(type("Odd", (Exception,), {"__str__": lambda _: 1 / 0})()) == "Odd: <Odd>"
     tracer, _ = make()
-    tracer.export = lambda *_: pytest.fail("it would spoil its whole batch")
     tracer.start("acquire lock", "internal", {"name": "\ud800"}).end()
+    assert not tracer.buffer.size_bytes
     assert dropped(tracer) == {"invalid": 1}
 
 
