@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ..context import CURRENT, Call, Metadata, enter, leave
+from .logs import redact
 from .metrics import Counter
 from .spans import Attributes, Link, SpanBuffer, SpanData, SpanEvent, SpanKind
 
@@ -369,12 +370,12 @@ def span(name: str, /, **attributes: object) -> Generator[None, None, None]:
 
 def describe(error: BaseException) -> str:
     """Return an exception as `Type: message`."""
-    return _text(f"{type(error).__name__}: {_text(error)}").removesuffix(": ")
+    return f"{type(error).__name__}: {_text(error)}".removesuffix(": ")
 
 
 def cleaned(attributes: Mapping[str, object]) -> Attributes:
     """Return attributes of a bounded size that both JSON and OTLP can hold."""
-    return {_text(name): _value(value) for name, value in list(attributes.items())[:_MAX_ATTRIBUTES]}
+    return {name[:_MAX_TEXT]: _value(value) for name, value in list(attributes.items())[:_MAX_ATTRIBUTES]}
 
 
 def _value(value: object) -> str | float:
@@ -384,6 +385,6 @@ def _value(value: object) -> str | float:
 
 def _text(value: object) -> str:
     try:
-        return str(value)[:_MAX_TEXT].encode(errors="replace").decode()
+        return redact(str(value), 4 * _MAX_TEXT)[:_MAX_TEXT]
     except Exception:  # noqa: BLE001 - a broken `__str__` must not fail only those calls that are sampled
         return f"<{type(value).__name__}>"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, counted, finished, outline, shop, tracer_of, until
 
-from coterie import App, NotFound, Retry, Transaction, step
+from coterie import App, NotFound, Overloaded, Retry, Transaction, step
 from coterie.admin.traces import trace, traces
 from coterie.context import trace_ids
 from coterie.telemetry.tracing import span
@@ -154,6 +154,32 @@ async def test_a_job_starts_a_trace_and_each_attempt_of_a_handler_links_to_it() 
         rows = (await finished(cluster.nodes[0], seen[0], "attempt 2")).rows
         assert [row.span.name for row in rows[:3]] == ["job tick", "prepare", "send ticks"]
         assert [bool(row.span.error) for row in rows if row.linked] == [True, False]
+
+
+async def test_retries_and_missed_deadlines_show_in_the_spans_of_a_call(tmp_path: Path) -> None:
+    refusal = Overloaded("busy")
+    refusal.retry_after_s = 0.001
+    refusals = [refusal]
+
+    async def charging() -> None:
+        if refusals:
+            raise refusals.pop()
+        await answer.wait()
+
+    (answer := asyncio.Event()).set()
+    async with shop(tmp_path, charging) as (client, nodes):
+        await client.post("/Shop/tip", json=TEA, headers={"traceparent": SAMPLED})
+        caller, first, second = (row.span for row in (await finished(nodes[0], TRACE)).rows[2:])
+        assert [event.name for event in caller.events] == ["retry"]
+        assert (first.error, second.error, second.attributes["coterie.attempt"]) == (
+            "Overloaded: busy",
+            "",
+            2,
+        )
+        answer.clear()
+        late = await client.post("/Shop/tip", json=TEA, headers={"coterie-timeout": "0.2"})
+        rows = (await finished(nodes[0], late.headers["x-request-id"])).rows
+        assert [row.span.attributes["error.type"] for row in rows[:2]] == ["504", "DeadlineExceeded"]
 
 
 async def test_a_workflow_stays_in_its_trace_when_its_node_dies() -> None:

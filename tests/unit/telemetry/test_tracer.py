@@ -94,6 +94,10 @@ def test_text_that_cannot_be_printed_or_encoded_fails_nothing() -> None:
     assert dropped(tracer) == {"invalid": 1}
 
 
+def test_a_password_in_an_error_is_masked() -> None:
+    assert describe(OSError("redis://ada:swordfish@db/0")) == "OSError: redis://ada:(secret)@db/0"
+
+
 def test_a_waterfall_shows_each_span_once_even_if_forged_ids_form_a_cycle() -> None:
     spans = [SpanData("t", own, parent, "", "server", "", 0, {}) for own, parent in ("ab", "ba", "cc", "dx")]
     assert sorted(row.span.span_id for row in waterfall(spans)) == list("abcd")
