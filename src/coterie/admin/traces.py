@@ -59,7 +59,9 @@ async def traces(
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 20,
 ) -> Traces:
     """Find the newest or the slowest traces. A trace matches if its part on one node does."""
-    search = Search(re.sub(r"^([A-Z]\w*)\.(\w+)$", r"\1/\2", text), failed, min_duration_s, slowest, limit)
+    text = text.encode(errors="replace").decode()
+    text = re.sub(r"^([A-Z]\w*)\.(\w+)$", r"\1/\2", text)  # The spans of `Shop.buy` are called `Shop/buy`.
+    search = Search(text, failed, min_duration_s, slowest, limit)
     found = await ask_all(runtime, "traces.search", list[TraceSummary], body=search)
     ranked = msgspec.structs.replace(search, limit=2 * limit * len(found.answered))
     ids = list(dict.fromkeys(each.trace_id for each in ranked.best(chain(*found.answered.values()))))[:limit]
@@ -88,8 +90,8 @@ async def trace(runtime: Runtime, id: Annotated[str, msgspec.Meta(min_length=1, 
         return whole
     silent = f" ({', '.join(found.unreachable)} did not answer)" if found.unreachable else ""
     raise NotFound(
-        f"no node has the trace {id!r}{silent}",
-        hint="it was not sampled, newer traces have replaced it, or its nodes have restarted",
+        f"no node has the trace {id!r}{silent}: it was not sampled, or is no longer in memory",
+        hint="list the traces that there are, or record more of them with trace_sample",
     )
 
 
