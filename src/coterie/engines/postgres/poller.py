@@ -121,7 +121,7 @@ class Poller:
         await self._background.stop()
 
     async def _run(self) -> None:
-        pruned, leases_at, warn_at = self._loop.time(), 0.0, 0.0
+        pruned, leases_at = self._loop.time(), 0.0
         while True:
             began = self._loop.time()
             busy = bool(self._readers or self.busy())
@@ -138,9 +138,7 @@ class Poller:
                     pruned = began
                 await self._wake_readers(deadline)
             except CoterieError as error:
-                if began >= warn_at:  # On a full disk, many polls a second fail.
-                    _log.warning("a poll failed: %s", error)
-                    warn_at = began + 60
+                _log.warning("a poll failed: %s", error)
                 leases_at = max(leases_at, self._loop.time() + _LEASES_S)
             now = self._loop.time()
             pause_s = max(self._config.poll_s, _PAUSE_PER_POLL * (now - began)) if busy else _IDLE_S
