@@ -1,0 +1,108 @@
+// Every action shows its consequence and its command, asks for a reason, and reports its outcome.
+// The texts come from the node, which also authorises and audits the action.
+
+import { ApiError, request } from "./api.js";
+import { closeDialog, isOpen, openDialog } from "./dialog.js";
+import { find, h, redraw } from "./dom.js";
+import { capitalize } from "./format.js";
+import { live, refresh } from "./live.js";
+import { about } from "./session.js";
+import { announce } from "./toast.js";
+import { button, command, loaded, problem, prose, remark, row, withValue } from "./widgets.js";
+
+/** @import { Action, Api } from "coterie-api" */
+/**
+ * @template {Action} Name
+ * @typedef {object} Options
+ * @property {Partial<Record<keyof Api[Name]["args"], string>>} [fields] Labels of arguments to edit.
+ * @property {(result: Api[Name]["result"]["result"]) => void} [done]
+ * @property {string} [effect] A more exact consequence than the general one.
+ * @property {boolean} [primary]
+ */
+
+/**
+ * A button that asks for confirmation. Users who may not act do not get it.
+ * @template {Action} Name
+ * @param {string} label @param {Name} name @param {Api[Name]["args"]} args @param {Options<Name>} options
+ */
+export function actionButton(label, name, args, options = {}) {
+  const props = { key: label, class: options.primary && "primary", "data-action": true };
+  return about().may_act && button(label, () => confirm(label, name, args, options), props);
+}
+
+/**
+ * The same button, with its consequence and its command beside it.
+ * @template {Action} Name
+ * @param {string} label @param {Name} name @param {Api[Name]["args"]} args @param {Options<Name>} options
+ */
+export function offer(label, name, args, options = {}) {
+  if (!about().may_act) return null;
+  const { data } = preview(name, args);
+  return h("div.offer", { key: label }, actionButton(label, name, args, options),
+    h("div", {}, h("p", {}, prose(options.effect ?? data?.consequence ?? "")), data && command(data.command)));
+}
+
+/** @param {Action} name @param {any} args */
+export function preview(name, args, smooth = false) {
+  return live(`${name}/preview`, args, { version: 0, smooth });
+}
+
+/** Say why an action failed, and warn if it may have taken effect. @param {ApiError} error */
+function failure(error) {
+  return [problem(error), error.outcome === "unknown" && remark("It may have taken effect. Check before you try again.")];
+}
+
+/** @param {string} label @param {Action} name @param {any} initial @param {Options<any>} options */
+function confirm(label, name, initial, { fields = {}, done, effect }) {
+  let args = initial;
+  let busy = false;
+  /** @type {ApiError | undefined} */
+  let error;
+
+  /** @param {SubmitEvent & { target: HTMLFormElement }} event */
+  async function onsubmit(event) {
+    event.preventDefault();
+    if (busy) return;
+    [busy, error] = [true, undefined];
+    redraw();
+    try {
+      const { message, result } = await request(name, { ...args, reason: event.target.reason.value });
+      announce(capitalize(message));
+      done?.(result);
+      if (isOpen(draw)) {
+        closeDialog();
+        find("main")?.focus({ preventScroll: true }); // The button is likely to disappear.
+      }
+    } catch (caught) {
+      error = /** @type {ApiError} */ (caught);
+      if (!isOpen(draw)) announce(`${label} failed: ${error.message}`);
+    }
+    busy = false;
+    refresh();
+    redraw();
+  }
+
+  /** @param {[string, string | undefined]} field */
+  function input([key, text]) {
+    const numeric = typeof initial[key] === "number";
+    const oninput = withValue((value) => {
+      args = { ...args, [key]: numeric ? Number(value) : value };
+      redraw();
+    });
+    const props = { value: initial[key], oninput, spellcheck: "false", ...(numeric && { type: "number", step: "any" }) };
+    return h("label", { key }, text, key === "value" ? h("textarea", { ...props, rows: 6 }) : h("input", props));
+  }
+
+  function draw() {
+    const answer = preview(name, args, args !== initial);
+    return h("form", { onsubmit },
+      h("h2", { id: "dialog-title" }, answer.data?.title ?? label),
+      loaded(answer, ({ consequence }) => h("p", {}, prose(effect ?? consequence))),
+      Object.entries(fields).map(input),
+      h("label", {}, "Reason, for the audit log", h("input", { name: "reason", maxlength: 200, autocomplete: "off" })),
+      answer.data && command(answer.data.command),
+      error && failure(error),
+      row(button("Close", closeDialog), h("button.primary", { disabled: !answer.data, "aria-disabled": busy }, busy ? "Working…" : label)));
+  }
+  openDialog(draw);
+}

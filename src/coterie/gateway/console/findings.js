@@ -1,0 +1,58 @@
+// What `coterie doctor` finds, with a way from each finding to its remedy.
+
+import { actionButton } from "./actions.js";
+import { h } from "./dom.js";
+import { count, quote } from "./format.js";
+import { live } from "./live.js";
+import { address, currentView } from "./route.js";
+import { about } from "./session.js";
+import { badge, command, prose, remark, row } from "./widgets.js";
+
+/** @import { Finding } from "coterie-api" */
+
+/** @type {Record<string, [view: string, label: string, parameter?: string]>} */
+const AREAS = {
+  workflows: ["workflows", "See the run", "run"],
+  topics: ["topics", "See the topic", "topic"],
+  locks: ["state", "See the locks"],
+  state: ["state", "See the maps"],
+  jobs: ["jobs", "See the job", "job"],
+  services: ["services", "See the methods"],
+  errors: ["errors", "See the errors"],
+};
+
+/** Other views need it only for the numbers in the menu. */
+export const diagnosis = () => live("doctor", {}, { everyS: currentView() === "overview" ? 3 : 10 });
+/** @param {Finding} finding */
+export const needsYou = (finding) => finding.urgency !== "healing";
+/** @param {Finding} finding */
+export const viewOf = (finding) => AREAS[finding.area]?.[0] ?? "overview";
+
+/** Answer "must I do something?". @param {Finding[]} findings */
+export function verdict(findings) {
+  const urgent = findings.filter(needsYou).length;
+  const healing = findings.length - urgent;
+  const first = urgent ? `${count(urgent, "thing needs", "things need")} you.` : "Nothing needs you.";
+  return healing ? `${first} ${count(healing, "thing is healing by itself", "things are healing by themselves")}.` : first;
+}
+
+/** @param {Finding[]} findings */
+export function findingList(findings) {
+  return findings.length > 0 && h("ol.panel", { "aria-label": "Findings, most urgent first" }, findings.map(item));
+}
+
+/** @param {Finding} finding */
+function item(finding) {
+  const { check, subjects, summary, consequence } = finding;
+  const [view, label, parameter] = AREAS[finding.area] ?? [];
+  const urgent = needsYou(finding);
+  const parked = check === "parked_workflows";
+  const target = { status: parked ? "parked" : "", ...(parameter && { [parameter]: subjects[0] }) };
+  return h("li.finding", { key: `${check} ${subjects[0]}`, class: urgent && "urgent" },
+    urgent ? badge("need", "Needs you") : badge("heal", "Healing"),
+    h("div.stack", {}, h("h2", {}, prose(summary)), remark(prose(consequence)),
+      finding.command && command(finding.command.replace("TARGET", () => quote(about().target)))),
+    row(
+      parked && actionButton("Resume", "resume_runs", { paths: subjects }, { primary: true }),
+      view && h("a.button", { href: address(view, target) }, label)));
+}

@@ -1,0 +1,114 @@
+// Live queries. A view calls `live` while it is drawn, and is drawn again with every new answer.
+// Only the latest answer of each query on the page is kept, so an open tab does not grow.
+
+import { ApiError, request } from "./api.js";
+import { find } from "./dom.js";
+import { toJson } from "./format.js";
+
+/** @import { Api } from "coterie-api" */
+/** @template T @typedef {{ data?: T, error?: ApiError }} Answer */
+/**
+ * @typedef {object} Options
+ * @property {number} [everyS] The time between an answer and the next request.
+ * @property {string | number} [version] Do not poll, but ask again when this changes. It is for the app's
+ *   data, because every read of that is audited.
+ * @property {boolean} [smooth] When the arguments change, keep the old answer until the new one arrives.
+ * @property {string} [holdWhile] No updates while this selector matches, so that rows do not dodge the mouse.
+ */
+
+const MAX_PAUSE_MS = 30_000;
+const TYPING_MS = 120;
+/** @type {Map<string, Query>} */
+let queries = new Map();
+/** @type {Map<string, Query>} */
+let previous = new Map();
+
+export const updates = { frozen: false };
+
+class Query {
+  /** @type {Answer<any>} */
+  answer = {};
+  #timer = 0;
+  #abort = new AbortController();
+
+  /** @param {keyof Api} name @param {any} args @param {Options} options */
+  constructor(name, args, options) {
+    this.name = name;
+    this.args = args;
+    this.options = options;
+  }
+
+  start(delayMs = 0) {
+    this.stop();
+    this.#abort = new AbortController();
+    this.#timer = setTimeout(() => this.#fetch(), delayMs);
+  }
+
+  stop() {
+    clearTimeout(this.#timer);
+    this.#abort.abort();
+  }
+
+  async #fetch() {
+    const { signal } = this.#abort;
+    const began = performance.now();
+    const answer = await request(this.name, this.args, signal).then(
+      (data) => ({ data }),
+      (error) => ({ data: error.status >= 400 && error.status < 500 ? undefined : this.answer.data, error }),
+    );
+    if (signal.aborted) return;
+    this.answer = answer;
+    dispatchEvent(new Event("answer"));
+    const status = this.answer.error?.status ?? 200;
+    if (this.options.version !== undefined && status > 0 && status < 500) return;
+    // A cluster that answers slowly is asked less often. A refusal is audited, so it is not repeated at once.
+    const pauseMs = status === 403 ? Infinity : 4 * (performance.now() - began);
+    this.#poll(Math.max(1000 * (this.options.everyS ?? 2), Math.min(pauseMs, MAX_PAUSE_MS)));
+  }
+
+  /** @param {number} delayMs */
+  #poll(delayMs) {
+    const { holdWhile } = this.options;
+    this.#timer = setTimeout(() => {
+      const pointedAt = holdWhile && matchMedia("(hover: hover)").matches && find(holdWhile);
+      if (updates.frozen || document.hidden || pointedAt) this.#poll(500);
+      else this.#fetch();
+    }, delayMs);
+  }
+}
+
+/**
+ * Return the latest answer to a query, and keep it up to date for as long as the page asks for it.
+ * @template {keyof Api} Name
+ * @param {Name} name @param {Api[Name]["args"]} args @param {Options} options
+ * @returns {Answer<Api[Name]["result"]>}
+ */
+export function live(name, args, options = {}) {
+  const key = name + toJson(args);
+  let query = queries.get(key) ?? previous.get(key);
+  if (!query) {
+    query = new Query(name, args, options);
+    const similar = options.smooth && [...previous.values()].find((each) => each.name === name);
+    if (similar) query.answer = similar.answer;
+    query.start(similar ? TYPING_MS : 0);
+  } else if (options.version !== query.options.version) query.start();
+  query.options = options;
+  queries.set(key, query);
+  return query.answer;
+}
+
+/** Run `draw`, then stop and forget the queries that it did not ask for. @param {() => void} draw */
+export function trackQueries(draw) {
+  [previous, queries] = [queries, new Map()];
+  try {
+    draw();
+  } finally {
+    for (const [key, query] of previous) if (!queries.has(key)) query.stop();
+    previous.clear();
+  }
+}
+
+/** Repeat all queries now, because something has changed. */
+export function refresh() {
+  for (const query of queries.values()) query.start();
+}

@@ -1,0 +1,36 @@
+// The address holds the view and what is open in it, so every picture has a link: `#workflows?run=o-7`.
+
+import { redraw } from "./dom.js";
+
+/** @typedef {Record<string, string | number | null | undefined>} Params */
+
+export function currentView() {
+  return location.hash.slice(1).split("?")[0] || "overview";
+}
+
+function params() {
+  return new URLSearchParams(location.hash.replace(/^[^?]*/, ""));
+}
+
+/** @param {string} name */
+export function param(name) {
+  return params().get(name) ?? "";
+}
+
+/** Return the address of a view. @param {string} view @param {Params} values */
+export function address(view, values = {}) {
+  const pairs = Object.entries(values).map(([name, value]) => [name, String(value ?? "")]);
+  const query = new URLSearchParams(pairs.filter(([, value]) => value));
+  return query.size ? `#${view}?${query}` : `#${view}`;
+}
+
+/** Return the current address with some parameters changed. @param {Params} changes */
+export function here(changes) {
+  return address(currentView(), { ...Object.fromEntries(params()), ...changes });
+}
+
+/** Change parameters without a new entry in the browser's history. @param {Params} changes */
+export function setParams(changes) {
+  history.replaceState(null, "", here(changes));
+  redraw();
+}

@@ -1,0 +1,80 @@
+// One workflow run: what has happened, and what each action would do.
+
+import { offer } from "./actions.js";
+import { h } from "./dom.js";
+import { capitalize, moment } from "./format.js";
+import { live } from "./live.js";
+import { param, setParams } from "./route.js";
+import { about, cli } from "./session.js";
+import { waterfall } from "./waterfall.js";
+import { badge, button, facts, faint, footer, jsonBlock, loaded, padded, panel, prose, remark } from "./widgets.js";
+
+/** @import { RunDetail, Status } from "coterie-api" */
+
+/** @type {Record<Status, import("./widgets.js").Icon>} */
+const ICONS = { parked: "need", running: "dot", due: "wait", failed: "fail", cancelled: "undo", done: "ok" };
+export const STATUSES = /** @type {Status[]} */ (Object.keys(ICONS));
+/** @type {Record<string, import("./waterfall.js").Look>} */
+const LOOKS = { failed: "failed", undone: "outside", waited: "waiting", waits: "waiting" };
+const LEGEND = { work: "step", outside: "undo", failed: "failed", waiting: "waiting", parked: "waiting for you" };
+const MAX_STEPS = 200;
+
+/** @param {Status} status */
+export const runBadge = (status) => badge(ICONS[status], capitalize(status));
+
+/** @param {string} path */
+export function runPanel(path) {
+  const answer = live("show_run", { run: path });
+  return panel(path, { columns: 6, detail: true, note: answer.data && runBadge(answer.data.status) },
+    loaded(answer, (run) => [
+      padded(h("p", {}, prose(run.story)), run.problem && remark(prose(run.problem)), run.choices.map((each) => choice(run, each))),
+      run.steps.length > 0 && timeline(run),
+      padded(facts({
+        Started: moment(run.started),
+        Ended: run.ended && moment(run.ended),
+        Node: run.node,
+        ...run.attributes,
+        ...Object.fromEntries(run.steps.slice(-MAX_STEPS).map((step) => [`Step ${step.number} failed`, step.error]).filter(([, error]) => error)),
+      }), param("values") && values(run)),
+    ]),
+    footer(cli("workflows show", path), about().may_act && !param("values") && button("Show arguments and result", () => setParams({ values: "shown" }))));
+}
+
+/** @param {RunDetail} run */
+function values({ run, status }) {
+  return loaded(live("run_values", { run }, { version: status }), (found) =>
+    facts({ Arguments: jsonBlock(found.arguments), Result: status === "done" && jsonBlock(found.result) }));
+}
+
+/** @param {RunDetail} run @param {RunDetail["choices"][number]} choice */
+function choice({ run }, { action, effect, signal }) {
+  const paths = [run];
+  const options = { effect: `${capitalize(effect)}.`, primary: action === "resume" };
+  switch (action) {
+    case "fork":
+      return offer("Fork", "fork_runs", { paths, from_step: 1 }, { ...options, fields: { from_step: "From step" } });
+    case "signal":
+      return offer("Signal", "signal_runs", { paths, name: signal, value: "null" }, { ...options, fields: { value: "Value, as JSON" } });
+    default:
+      return offer(action === "cancel" ? "Cancel run" : capitalize(action), `${action}_runs`, { paths }, options);
+  }
+}
+
+/** @param {RunDetail} run */
+function timeline({ steps, status, started }) {
+  const shown = steps.slice(-MAX_STEPS);
+  const end = Math.max(started, ...shown.map((step) => (step.began ?? 0) + (step.took_s ?? 0)));
+  const bars = shown.map(({ number, step, state, attempts, began, took_s }) => {
+    const stuck = status === "parked" && state === "next";
+    return {
+      key: `${number} ${step}`,
+      label: [faint(number), " ", step],
+      note: stuck ? h("span.need", {}, "stuck") : attempts > 1 ? `${state}, ${attempts} tries` : state,
+      depth: 0,
+      start: stuck ? end : began,
+      seconds: took_s,
+      look: stuck ? "parked" : (LOOKS[state] ?? "work"),
+    };
+  });
+  return [shown.length < steps.length && remark(`The last ${shown.length} of ${steps.length} steps.`), waterfall(["Step", "State"], bars, LEGEND)];
+}

@@ -1,0 +1,37 @@
+// The app that this console belongs to, and the form to log in to it.
+
+import { credentials } from "./api.js";
+import { h } from "./dom.js";
+import { quote } from "./format.js";
+import { live, refresh } from "./live.js";
+import { command, link, problem, prose, remark, row } from "./widgets.js";
+
+/** @import { About } from "coterie-api" */
+
+/** Views are drawn only once this has been answered. */
+export function about() {
+  return /** @type {About} */ (live("about", {}).data);
+}
+
+/** Show a command for this app. @param {string} name @param {string[]} args */
+export function cli(name, ...args) {
+  const dashes = args.some((each) => each.startsWith("-")) ? ["--"] : [];
+  return command(`coterie ${name} ${[about().target, ...dashes, ...args].map(quote).join(" ")}`);
+}
+
+/** @param {import("./api.js").ApiError} error */
+export function loginPage(error) {
+  /** @param {SubmitEvent & { target: HTMLFormElement }} event */
+  function onsubmit(event) {
+    event.preventDefault();
+    credentials.token = event.target.token.value.trim();
+    refresh();
+  }
+  return h("main.login", {},
+    h("h1", {}, error.status === 401 ? "Log in to see the console." : "You may not use this console."),
+    remark("If this node has logins, use its ", link("../login", "login page"), prose(", or the link that `coterie login` prints.")),
+    h("form", { onsubmit },
+      h("label", {}, "Token or API key", h("input", { name: "token", type: "password", required: true, pattern: "[ -~]+" })),
+      row(h("button.primary", {}, "Log in"))),
+    (credentials.token || error.status !== 401) && problem(error));
+}

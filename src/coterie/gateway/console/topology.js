@@ -1,0 +1,119 @@
+// Who calls whom. Nodes sit on a ring, grouped by zone: as cards while they are few, and as dots otherwise.
+
+import { h } from "./dom.js";
+import { compareNames, count, duration, number } from "./format.js";
+import { here } from "./route.js";
+
+/** @typedef {{ name: string, zone: string, healthy: boolean, lines: string[] }} Vertex */
+/** @typedef {{ from: string, to: string, perS: number, latencyS: number | null, cut: boolean }} Link */
+/** @typedef {Vertex & { x: number, y: number, angle: number }} Placed */
+
+const MAX_CARDS = 6;
+const MAX_LABELS = 72;
+const MAX_LINKS = 60;
+const CARD_HEIGHT = 66;
+export const phone = matchMedia("(max-width: 600px)");
+
+/** @param {Vertex[]} nodes @param {Link[]} links @param {string} chosen The node whose links stand out. */
+export function topology(nodes, links, chosen) {
+  const cards = nodes.length <= MAX_CARDS;
+  const width = phone.matches ? (cards ? 400 : 480) : 680;
+  const height = cards ? (nodes.length < 3 ? 160 : 360) : 480;
+  const cardWidth = phone.matches ? 140 : 184;
+  const placed = cards ? stretch(ring(nodes, 1, 0), width - cardWidth - 40, height - CARD_HEIGHT - 48) : ring(nodes, 164, 1);
+  const byName = new Map(placed.map((node) => [node.name, node]));
+  const relevant = links.filter(({ from, to }) => from !== to && (!chosen || chosen === from || chosen === to));
+  const shown = relevant.sort((a, b) => +b.cut - +a.cut || b.perS - a.perS).slice(0, MAX_LINKS);
+  const busiest = Math.max(1, ...shown.map((link) => link.perS));
+  const zones = [...Map.groupBy(placed, (node) => node.zone)].filter(([zone]) => zone);
+  const viewBox = `${-width / 2} ${-height / 2} ${width} ${height}`;
+  return [
+    h("svg.topology", { viewBox, role: "group", "aria-label": count(nodes.length, "node") },
+      !cards && zones.map(([, members]) => h("polyline.zone", { points: members.map(({ x, y }) => `${x},${y}`).join(" ") })),
+      shown.map((link) => {
+        const [from, to] = [byName.get(link.from), byName.get(link.to)];
+        return from && to && curve(link, from, to, { cards, busiest, labelled: cards && (!!chosen || shown.length <= 6) });
+      }),
+      !cards && zones.map(([zone, members]) => zoneLabel(zone, members[members.length >> 1])),
+      placed.map((node) => {
+        const current = node.name === chosen;
+        const props = { key: node.name, href: here({ node: current ? "" : node.name }), "aria-current": current || null };
+        return h("a.node", { ...props, class: !node.healthy && "down" },
+          h("title", {}, [node.name, ...node.lines].join(", ")),
+          cards ? card(node, cardWidth) : dot(node, nodes.length <= MAX_LABELS || current || !node.healthy));
+      })),
+    shown.length < relevant.length &&
+      h("p.remark", {}, `The busiest ${shown.length} of ${number(relevant.length)} links. Pick a node to see its own.`),
+  ];
+}
+
+/** @param {Vertex[]} nodes @param {number} radius @param {number} gap Empty places after each zone. */
+function ring(nodes, radius, gap) {
+  const sorted = nodes.toSorted((a, b) => compareNames(a.zone, b.zone) || compareNames(a.name, b.name));
+  const zones = [...new Set(sorted.map((node) => node.zone))];
+  const places = nodes.length + (zones.length > 1 ? gap * zones.length : 0);
+  const offset = places === 2 || places === 4 ? -0.5 : 0; // Side by side, and a square.
+  return sorted.map((node, index) => {
+    const angle = (2 * Math.PI * (index + offset + gap * zones.indexOf(node.zone))) / places;
+    return { ...node, angle, x: radius * Math.sin(angle), y: -radius * Math.cos(angle) };
+  });
+}
+
+/** Spread nodes over a box around the origin. @param {Placed[]} nodes @param {number} width @param {number} height */
+function stretch(nodes, width, height) {
+  /** @param {Placed} node @param {"x" | "y"} axis */
+  function position(node, axis) {
+    const values = nodes.map((each) => each[axis]);
+    const range = Math.max(...values) - Math.min(...values);
+    return range < 1e-6 ? 0 : (node[axis] - Math.min(...values)) / range - 0.5;
+  }
+  return nodes.map((node) => ({ ...node, x: width * position(node, "x"), y: height * position(node, "y") }));
+}
+
+/**
+ * @param {Link} link @param {Placed} from @param {Placed} to
+ * @param {{ cards: boolean, busiest: number, labelled: boolean }} options
+ */
+function curve(link, from, to, { cards, busiest, labelled }) {
+  const [midX, midY, dx, dy] = [(from.x + to.x) / 2, (from.y + to.y) / 2, to.x - from.x, to.y - from.y];
+  // Between cards, the two directions bend apart. Between dots, they bend towards the centre.
+  const bend = 36 / Math.hypot(dx, dy);
+  const [x, y] = cards ? [midX - dy * bend, midY + dx * bend] : [midX * 0.3, midY * 0.3];
+  const d = `M${from.x} ${from.y}Q${x} ${y} ${to.x} ${to.y}`;
+  const text = link.cut ? "no answer" : `${number(link.perS)}/s, ${duration(link.latencyS)}`;
+  return h("g.link", { key: `${link.from} ${link.to}`, class: link.cut && "cut" },
+    h("title", {}, `${link.from} to ${link.to}: ${text}`),
+    h("path", { d, "stroke-width": 1 + ((cards ? 3 : 1) * link.perS) / busiest }),
+    cards && !link.cut && h("path.flow", { d }),
+    labelled && h("text", { x: (midX + x) / 2, y: (midY + y) / 2 + 4 }, text));
+}
+
+/** @param {Placed} node @param {number} width */
+function card(node, width) {
+  const letters = Math.floor(width / 6.2);
+  return h("g", { transform: `translate(${node.x - width / 2} ${node.y - CARD_HEIGHT / 2})` },
+    node.zone && h("text.zone-name", { x: 2, y: -6 }, shorten(`zone ${node.zone}`, letters)),
+    h("rect", { width, height: CARD_HEIGHT, rx: 6 }),
+    h("text.name", { x: 10, y: 20 }, shorten(node.name, letters - 8)),
+    h("use.icon", { href: node.healthy ? "#icon-ok" : "#icon-pause", x: width - 24, y: 8, width: 14, height: 14 }),
+    node.lines.map((line, index) => h("text", { x: 10, y: 38 + 17 * index }, shorten(line, letters))));
+}
+
+/** @param {Placed} node @param {boolean} labelled */
+function dot(node, labelled) {
+  const left = node.angle > Math.PI;
+  const degrees = (node.angle * 180) / Math.PI + (left ? 90 : -90);
+  return h("g", { transform: `translate(${node.x} ${node.y}) rotate(${degrees})` },
+    h("circle", { r: node.healthy ? 5 : 7 }),
+    labelled && h("text", { x: left ? -14 : 14, y: 4, "text-anchor": left ? "end" : "start" }, shorten(node.name, 10)));
+}
+
+/** @param {string} zone @param {Placed} middle */
+function zoneLabel(zone, { x, y }) {
+  return h("text.zone-name", { x: x * 0.76, y: y * 0.8, "text-anchor": "middle" }, `zone ${zone}`);
+}
+
+/** Cut from the middle, because the names of nodes differ at the end. @param {string} text @param {number} letters */
+function shorten(text, letters) {
+  return text.length > letters ? `${text.slice(0, letters - 6)}…${text.slice(-5)}` : text;
+}

@@ -1,0 +1,30 @@
+// The views, in the order of the menu and of the keys 1 to 9 and 0.
+
+import { chaos } from "./chaos.js";
+import { config } from "./config.js";
+import { errors } from "./errors.js";
+import { jobs } from "./jobs.js";
+import { overview } from "./overview.js";
+import { services } from "./services.js";
+import { about } from "./session.js";
+import { state } from "./state.js";
+import { topics } from "./topics.js";
+import { traces } from "./traces.js";
+import { workflows } from "./workflows.js";
+
+export const VIEWS = [
+  { name: "overview", title: "Overview", draw: overview },
+  { name: "traces", title: "Traces", draw: traces },
+  { name: "workflows", title: "Workflows", draw: workflows },
+  { name: "topics", title: "Topics", draw: topics },
+  { name: "services", title: "Services", draw: services },
+  { name: "state", title: "State and locks", draw: state },
+  { name: "jobs", title: "Jobs", draw: jobs },
+  { name: "config", title: "Configuration", draw: config },
+  { name: "errors", title: "Errors", draw: errors },
+  { name: "chaos", title: "Chaos", draw: chaos },
+];
+
+export function menu() {
+  return VIEWS.filter((view) => view.name !== "chaos" || about().chaos);
+}

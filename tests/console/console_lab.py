@@ -1,0 +1,83 @@
+"""Chromium, and `troubled_shop.py` in processes of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+PATIENCE_S = 120
+VIEWS = ("overview", "traces", "workflows", "topics", "services", "state", "jobs", "config", "errors", "chaos")
+
+
+def wait_until(condition: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + PATIENCE_S
+    while not (found := condition()):
+        assert time.monotonic() < deadline, "the condition never came true"
+        time.sleep(0.2)
+    return found
+
+
+@dataclass
+class Shop:
+    folder: Path
+
+    def starts(self, node: str) -> list[dict[str, Any]]:
+        """Return what the supervisor printed each time that `node` became ready."""
+        events = map(json.loads, (self.folder / "events").read_text().split("\n")[:-1])
+        return [each for each in events if (each["event"], each.get("node")) == ("ready", node)]
+
+    def url(self, node: str = "shop-1") -> str:
+        return wait_until(lambda: self.starts(node))[-1]["http"]
+
+    def call(self, method: str, node: str = "shop-1", **arguments: Any) -> Any:
+        url = f"{self.url(node)}/Shop/{method}"
+        response = httpx.post(url, json=arguments, timeout=PATIENCE_S, verify=False).raise_for_status()
+        return response.json() if response.content else None
+
+    def buy(self, order: str, sku: str = "tea", postcode: str = "10115", node: str = "shop-1") -> None:
+        self.call("buy", node, order={"id": order, "sku": sku, "postcode": postcode})
+
+    def shell(self, line: str) -> str:
+        """Run a command as if a user had pasted it."""
+        env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        return subprocess.check_output(line, shell=True, cwd=self.folder, env=env, text=True)
+
+
+@contextmanager
+def running_shop(folder: Path, nodes: int, *options: str, **environment: str) -> Iterator[Shop]:
+    shutil.copy(Path(__file__).with_name("troubled_shop.py"), folder / "shop.py")
+    command = [sys.executable, "-m", "coterie", "up", "shop.py", "--json", "--http=127.0.0.1:0", f"--nodes={nodes}", *options]
+    env = {**os.environ, "COTERIE_TRACE_SAMPLE": "1", **environment}
+    with (folder / "events").open("w") as events, subprocess.Popen(command, cwd=folder, env=env, stdout=events) as up:
+        try:
+            shop = Shop(folder)
+            for number in range(nodes):
+                shop.url(f"shop-{number + 1}")
+            yield shop
+        finally:
+            up.terminate()
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    """Start the Chromium on the PATH, or else the one that `playwright install chromium` has installed."""
+    expect.set_options(timeout=1000 * PATIENCE_S)
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
+
+
+def wait_loaded(page: Page) -> None:
+    expect(page.locator(".view h1")).not_to_contain_text("Checking")
+    expect(page.locator("[aria-busy]")).to_have_count(0)

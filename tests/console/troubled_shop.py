@@ -1,0 +1,105 @@
+"""A shop with something for every view of the console. Orders for "cup" get stuck until they are repaired."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import dataclass
+
+from coterie import App, Lease, Retry, step
+
+app = App("shop")
+
+
+@dataclass(frozen=True)
+class Order:
+    id: str
+    sku: str
+    postcode: str = "10115"
+
+
+@dataclass(frozen=True)
+class Limits:
+    per_second: int = 10
+    burst: int = 20
+
+
+limits = app.config(Limits)
+stock = app.map("stock", int)
+repaired = app.map("repaired", bool)
+parcels = app.map("parcels", str)
+orders = app.topic("orders", Order, key=lambda order: order.id, partitions=3)
+
+
+@app.service
+class Payments:
+    async def charge(self, order: Order) -> None:
+        await asyncio.sleep(random.uniform(0.02, 0.06))
+
+
+payments = app.client(Payments)
+
+
+async def reserve(order: Order) -> None:
+    await stock.put(order.sku, await stock.get(order.sku, 1000) - 1)
+
+
+async def charge(order: Order) -> None:
+    await payments.charge(order)
+
+
+async def send_invoice(order: Order) -> None:
+    if order.sku == "cup" and not await repaired.get(order.id):
+        raise ConnectionError("mail.example does not answer")
+
+
+async def announce(order: Order) -> None:
+    await orders.publish(order)
+
+
+@app.workflow
+async def checkout(order: Order) -> None:
+    await step(reserve, order)
+    await step(charge, order, pivot=True)
+    await step(send_invoice, order, retry=Retry(attempts=2))
+    await step(announce, order)
+
+
+@orders.subscribe(group="shipping", retry=Retry(attempts=2))
+async def ship(order: Order) -> None:
+    if not order.postcode.isdigit() and not await repaired.get(order.id):
+        raise LookupError(f"unknown postcode {order.postcode}")
+    await parcels.put(order.id, order.postcode)
+
+
+@app.service
+class Shop:
+    async def buy(self, order: Order) -> None:
+        """Start the checkout of an order."""
+        await checkout.start(order, id=order.id)
+
+    async def repair(self, order: str) -> None:
+        """Let an order succeed from now on."""
+        await repaired.put(order, True)
+
+    async def shipped(self, order: str) -> bool:
+        return await parcels.get(order) is not None
+
+    async def restock(self, sku: str, quantity: int) -> int:
+        await stock.put(sku, quantity)
+        return quantity
+
+    async def available(self, sku: str) -> int:
+        return await stock.get(sku, 0)
+
+    async def burst(self) -> int:
+        return limits.current.burst
+
+
+@app.leader("billing")
+async def bill(lease: Lease) -> None: ...
+
+
+@app.cron("0 3 1 1 *")
+async def close_the_year() -> None:
+    await stock.put("closed", 1)
