@@ -15,9 +15,9 @@ export function config() {
       ? loaded(live("configs", {}, { version: 0 }), (all) => [story(all), all.map(historyPanel)])
       : headline("Only operators may read the app's configuration."),
     panel(`Settings of ${about().node}`, { columns: 5 },
-      loaded(live("settings", {}, { everyS: 60 }), (all) => table(all, { key: ({ name }) => name }, [
+      loaded(live("settings", {}, { everyS: 60 }), (all) => table(all.filter(({ value }) => value), { key: ({ name }) => name }, [
         ["Setting", ({ name }) => name],
-        ["Value", ({ value }) => code(String(value)), "wrap"],
+        ["Value", ({ value }) => code(value), "wrap"],
       ])), footer(cli("config"))),
   ];
 }
@@ -35,16 +35,16 @@ function story(all) {
 
 /** @param {Config} config */
 function historyPanel({ name, versions }) {
-  const current = versions.at(0);
-  const edit = { name, value: indentJson(current?.value ?? "{}"), expect: current?.number ?? 0, note: "" };
+  const [current] = versions;
+  const edit = { name, value: indentJson(current.value), expect: current.number, note: "" };
   const rows = versions.map((version, index) => ({ ...version, before: versions[index + 1]?.value }));
   return panel(name, { columns: 7 },
-    table(rows, { key: ({ number }) => number, empty: "Nobody has changed it yet." }, [
-      ["Version", ({ number }) => number],
+    table(rows, { key: ({ number }) => number }, [
+      ["Version", ({ number }) => number || "default"],
       ["Change", ({ before, value, note }) => [difference(before, value), faint(note)], "wrap"],
       ["From", ({ node }) => node, "wide"],
       ["When", ({ at }) => moment(at), "numeric wide"],
-      ["Actions", ({ number }) => (number === current?.number ? badge("ok", "Current") : actionButton("Roll back", "rollback_config", { name, number })), "controls"],
+      ["Actions", ({ number }) => (number === current.number ? badge("ok", "Current") : actionButton("Roll back", "rollback_config", { name, number })), "controls"],
     ]),
     footer(actionButton("Change", "set_config", edit, { fields: { value: "Value, as JSON", note: "Note, for the history" } }), button("Reload", refresh)));
 }

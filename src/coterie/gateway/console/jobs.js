@@ -16,7 +16,7 @@ export function jobs() {
   return loaded(live("jobs", {}), ({ jobs: all }) => {
     if (!all.length) return headline("This app has no jobs.", prose("Declare one with `@app.every` or `@app.cron`."));
     const chosen = all.find(({ name }) => name === param("job")) ?? all[0];
-    const failed = all.filter(({ history }) => history.length && !ICONS[history[0].outcome]).map(({ name }) => name);
+    const failed = all.filter(({ history }) => !ICONS[history.at(-1)?.outcome ?? "done"]).map(({ name }) => name);
     const paused = all.filter((job) => job.paused).map(({ name }) => name);
     return [
       headline(failed.length ? `The last run of ${list(failed)} failed.` : "No job failed in its last run.", paused.length ? `Paused: ${list(paused)}.` : "No job is paused."),
@@ -24,7 +24,7 @@ export function jobs() {
         ["Job", ({ name }) => pick({ job: name }, name), "wrap"],
         ["Schedule", ({ schedule }) => schedule.words, "wrap wide"],
         ["Running on", ({ running }) => list(running.map(({ node }) => node ?? "")) || "–", "wide"],
-        ["Last run", ({ history }) => (history.length ? outcome(history[0]) : faint("none yet"))],
+        ["Last run", ({ history }) => (history.length ? outcome(history[history.length - 1]) : faint("none yet"))],
         ["Next", (job) => (job.paused ? badge("pause", "Paused") : moment(job.next)), "numeric"],
       ]), footer(cli("jobs"))),
       jobPanel(chosen),
@@ -39,7 +39,7 @@ const outcome = (tick) => badge(ICONS[tick.outcome] ?? "fail", capitalize(tick.o
 function jobPanel({ name, paused, history }) {
   return panel(name, { detail: true },
     padded(offer("Run now", "run_job", { name }), paused ? offer("Resume", "resume_job", { name }) : offer("Pause", "pause_job", { name })),
-    table(history, { key: ({ tick, started }) => `${tick} ${started}`, empty: "It has not run yet." }, [
+    table(history.toReversed(), { key: ({ tick, started }) => `${tick} ${started}`, empty: "It has not run yet." }, [
       ["Due", ({ tick }) => moment(tick)],
       ["Outcome", outcome],
       ["Node", ({ node }) => node, "wide"],

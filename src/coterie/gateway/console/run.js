@@ -27,7 +27,7 @@ export function runPanel(path) {
   const answer = live("show_run", { run: path });
   return panel(path, { columns: 6, detail: true, note: answer.data && runBadge(answer.data.status) },
     loaded(answer, (run) => [
-      padded(h("p", {}, prose(run.story)), run.problem && remark(prose(run.problem)), run.choices.map((each) => choice(run, each))),
+      padded(h("p", {}, prose(run.story === run.note ? capitalize(run.story) : `This run ${run.story}`)), run.problem && remark(prose(run.problem)), choices(run)),
       run.steps.length > 0 && timeline(run),
       padded(facts({
         Started: moment(run.started),
@@ -46,18 +46,20 @@ function values({ run, status }) {
     facts({ Arguments: jsonBlock(found.arguments), Result: status === "done" && jsonBlock(found.result) }));
 }
 
-/** @param {RunDetail} run @param {RunDetail["choices"][number]} choice */
-function choice({ run }, { action, effect, signal }) {
+/** @param {RunDetail} run */
+function choices({ run, status, steps, choices: advised }) {
   const paths = [run];
-  const options = { effect: `${capitalize(effect)}.`, primary: action === "resume" };
-  switch (action) {
-    case "fork":
-      return offer("Fork", "fork_runs", { paths, from_step: 1 }, { ...options, fields: { from_step: "From step" } });
-    case "signal":
+  const offers = advised.map(({ action, effect, signal }) => {
+    const options = { effect: `${capitalize(effect)}.`, primary: action === "resume" };
+    if (action === "signal") {
       return offer("Signal", "signal_runs", { paths, name: signal, value: "null" }, { ...options, fields: { value: "Value, as JSON" } });
-    default:
-      return offer(action === "cancel" ? "Cancel run" : capitalize(action), `${action}_runs`, { paths }, options);
-  }
+    }
+    const verb = /** @type {"resume" | "retry" | "cancel" | "terminate"} */ (action);
+    return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, { paths }, options);
+  });
+  if (status === "running" || status === "due") return [offers, offer("Cancel run", "cancel_runs", { paths })];
+  const from_step = steps.findLast((step) => step.began && step.state !== "undone")?.number ?? "1";
+  return [offers, offer("Fork", "fork_runs", { paths, from_step }, { fields: { from_step: "From step: its number or name" } })];
 }
 
 /** @param {RunDetail} run */

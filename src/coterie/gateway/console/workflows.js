@@ -78,7 +78,7 @@ function runTable({ runs }) {
 function bulkActions({ runs, more }, statuses) {
   const { all, paths, limit } = listing;
   const selected = all || paths.size > 0;
-  const args = all ? { statuses, all } : { paths: [...paths] };
+  const args = all ? { statuses } : { paths: [...paths] };
   /** @param {Api["resume_runs"]["result"]["result"]} result */
   function done({ refused }) {
     const reasons = Object.entries(refused).slice(0, PAGE).map(([path, { message }]) => [path, message]);
@@ -95,7 +95,7 @@ function bulkActions({ runs, more }, statuses) {
       h("b", {}, all ? `All ${param("status")} runs:` : `${number(paths.size)} selected:`),
       actionButton("Resume", "resume_runs", args, { done }),
       actionButton("Retry", "retry_runs", args, { done }),
-      actionButton("Fork", "fork_runs", { ...args, from_step: 1 }, { done, fields: { from_step: "From step" } }),
+      actionButton("Fork", "fork_runs", { ...args, from_step: "1" }, { done, fields: { from_step: "From step: its number or name" } }),
       actionButton("Cancel runs", "cancel_runs", args, { done })),
   ];
 }

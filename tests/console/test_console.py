@@ -1,0 +1,307 @@
+"""The console in Chromium, against three real nodes. The app, not the page, says whether an action worked."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
+from playwright.sync_api import Browser, Locator, Page, expect
+
+pytestmark = pytest.mark.slow("src/coterie/gateway", "src/coterie/admin")
+
+AXE = Path(sys.prefix, "share/node_modules/axe-core/axe.min.js")
+MARKUP = "<img src=x onerror=alert(1)>'$(false)"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    with running_shop(tmp_path_factory.mktemp("shop"), 3, "--chaos", "--zones=a,b") as shop:
+        yield shop
+
+
+@pytest.fixture
+def page(browser: Browser, shop: Shop) -> Iterator[Page]:
+    """A page that fails its test if a script throws or breaks the content security policy."""
+    errors: list[object] = []
+    with browser.new_context(base_url=f"{shop.url()}/console/", reduced_motion="reduce") as context:
+        context.set_default_timeout(1000 * PATIENCE_S)
+        page = context.new_page()
+        page.on("pageerror", lambda error: errors.append(error.stack))
+        page.on("console", lambda line: "Content Security Policy" in line.text and errors.append(line.text))
+        yield page
+    assert not errors
+
+
+def button(within: Page | Locator, label: str) -> Locator:
+    return within.get_by_role("button", name=label, exact=True)
+
+
+def panel(page: Page, title: str) -> Locator:
+    return page.get_by_role("region", name=title, exact=True)
+
+
+def row(within: Page | Locator, text: str) -> Locator:
+    return within.get_by_role("row").filter(has_text=text)
+
+
+def act(within: Locator, label: str, **fields: str) -> None:
+    button(within, label).click()
+    dialog = within.page.get_by_role("dialog")
+    expect(dialog.locator(".command")).to_contain_text("coterie")
+    for name, value in fields.items():
+        dialog.get_by_label(re.compile(f"^{name}")).fill(value)
+    button(dialog, label).click()
+    expect(dialog).to_be_hidden()
+
+
+def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
+    page.goto("#overview")
+    shop.buy("stuck", sku="cup")
+    finding = page.get_by_role("listitem").filter(has_text="coterie workflows resume shop.py")
+    expect(finding).to_contain_text("Needs you")
+    expect(page).to_have_title(re.compile(r"\(\d+\)"))
+    finding.get_by_role("link").click()
+    page.get_by_role("link", name="checkout/stuck").click()
+    page.reload()  # The address is all that the page needs.
+    run = panel(page, "checkout/stuck")
+    expect(run).to_contain_text("mail.example does not answer")
+    expect(run.locator(".waterfall .label")).to_contain_text(["reserve", "charge", "send_invoice"])
+    shop.call("repair", order="stuck")
+    assert not shop.call("shipped", order="stuck")
+    act(run, "Resume", Reason="the mail server is back")
+    expect(run.locator("header")).to_contain_text("Done")
+    wait_until(lambda: shop.call("shipped", order="stuck"))
+    assert "the mail server is back" in shop.shell("coterie audit show shop.py --json")
+    act(run, "Fork")
+    page.goto("#workflows?search=stuck.")
+    expect(row(page, "checkout/stuck.")).to_be_visible()
+
+
+def test_a_bulk_action_changes_only_the_selected_runs(page: Page, shop: Shop) -> None:
+    orders = ["bulk-1", "bulk-2", "bulk-3"]
+    for order in orders:
+        shop.buy(order, sku="cup")
+    page.goto("#workflows?status=parked&search=bulk")
+    expect(page.get_by_role("checkbox")).to_have_count(3)
+    for order in orders:
+        shop.call("repair", order=order)
+    button(page, "Select 3 runs").click()
+    page.get_by_label("Select checkout/bulk-2").uncheck()
+    act(panel(page, "Runs"), "Resume")
+    wait_until(lambda: [shop.call("shipped", order=order) for order in orders] == [True, False, True])
+    expect(page.get_by_role("checkbox")).to_have_count(1)
+
+
+def test_a_dead_letter_is_replayed_and_its_markup_stays_text(page: Page, shop: Shop) -> None:
+    shop.buy("lost", postcode=MARKUP)
+    page.goto("#overview")
+    page.get_by_role("listitem").filter(has_text="dead letter").get_by_role("link").click()
+    page.get_by_role("link", name="lost").click()
+    letter = panel(page, "Event lost")
+    expect(letter).to_contain_text(f"unknown postcode {MARKUP}")
+    expect(page.locator("img")).to_have_count(0)
+    with pytest.raises(Exception, match="TrustedHTML"):
+        page.evaluate("document.body.innerHTML = '<b>'")
+    shop.call("repair", order="lost")
+    assert not shop.call("shipped", order="lost")
+    act(letter, "Replay")
+    wait_until(lambda: shop.call("shipped", order="lost"))
+    expect(letter).to_be_hidden()
+
+
+def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
+    before = shop.starts("shop-3")
+    page.goto("#chaos")
+    act(row(panel(page, "Nodes"), "shop-3"), "Kill")
+    expect(panel(page, "Faults")).to_contain_text("Kill shop-3")
+    [restarted] = wait_until(lambda: shop.starts("shop-3")[len(before) :])
+    with pytest.raises(ProcessLookupError):
+        os.kill(before[-1]["pid"], 0)
+    page.get_by_role("link", name="Overview").click()
+    expect(page.locator(".headline")).to_contain_text("3 of 3 nodes are serving")
+    page.locator(".topology a", has_text="shop-3").click()
+    expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
+
+
+def test_a_call_keeps_every_digit_and_its_command_does_the_same(page: Page, shop: Shop) -> None:
+    page.goto("#services?method=Shop.restock")
+    form = panel(page, "Call Shop.restock")
+    form.get_by_role("textbox", name="sku").fill(MARKUP)
+    form.get_by_role("textbox", name="quantity").fill(str(2**60 + 1))
+    act(form, "Call")
+    expect(form.locator("pre")).to_have_text(str(2**60 + 1))
+    form.get_by_role("textbox", name="quantity").fill("7")
+    expect(form.locator(".command")).to_contain_text(": 7}")
+    shop.shell(form.locator(".command code").inner_text())
+    assert shop.call("available", sku=MARKUP) == 7
+
+
+def test_an_edit_does_not_overwrite_a_newer_value(page: Page, shop: Shop) -> None:
+    shop.call("restock", sku="pot", quantity=1)
+    page.goto("#state?map=stock&prefix=pot")
+    button(page, "Edit").click()
+    shop.call("restock", sku="pot", quantity=2)
+    dialog = page.get_by_role("dialog")
+    button(dialog, "Edit").click()
+    expect(dialog.get_by_role("alert")).to_be_visible()
+    page.keyboard.press("Escape")
+    expect(button(page, "Edit")).to_be_focused()
+    expect(row(page, "pot").locator("code")).to_have_text("2")
+    act(row(page, "pot"), "Edit", Value="3")
+    assert shop.call("available", sku="pot") == 3
+
+
+def test_configuration_is_changed_and_rolled_back(page: Page, shop: Shop) -> None:
+    page.goto("#config")
+    history = panel(page, "Limits")
+    act(history, "Change", Value='{"burst": 40}')
+    expect(row(history, "Current").locator("ins")).to_have_text("+ burst: 40")
+    wait_until(lambda: shop.call("burst") == 40)
+    act(row(history, "default"), "Roll back")
+    wait_until(lambda: shop.call("burst") == 20)
+
+
+def test_the_keyboard_alone_runs_a_job(page: Page, shop: Shop) -> None:
+    page.goto("#overview")
+    wait_loaded(page)
+    page.keyboard.press("7")
+    expect(button(page, "Run now")).to_be_visible()
+    page.keyboard.press("Control+k")
+    page.keyboard.type("run now\n")
+    expect(button(page.get_by_role("dialog"), "Run now")).to_be_enabled()
+    page.keyboard.type("a reason with 1 digit\n")
+    wait_until(lambda: shop.call("available", sku="closed"))
+
+
+def test_updates_keep_typed_text_focus_and_selection(page: Page, shop: Shop) -> None:
+    def update(order: str) -> None:
+        shop.buy(order)
+        expect(row(page, order)).to_be_visible()
+
+    page.goto("#workflows?status=done")
+    search = page.get_by_role("searchbox")
+    search.press_sequentially("lie")
+    search.press("ArrowLeft")
+    with page.expect_response("**/list_runs"):
+        shop.buy("lie")
+    expect(row(page, "checkout/lie")).to_be_visible()
+    page.keyboard.type("v")
+    expect(search).to_have_value("live")
+    update("live-1")
+    page.keyboard.press("Escape")
+    page.keyboard.type("jx")
+    update("live-2")
+    expect(page.get_by_role("link", name="live-1")).to_be_focused()
+    expect(page.get_by_label("Select checkout/live-1")).to_be_checked()
+    page.get_by_text("Updated").select_text()
+    selected = page.evaluate("String(getSelection())")
+    update("live-3")
+    update("live-4")
+    assert page.evaluate("String(getSelection())") == selected != ""
+
+
+def test_a_tab_does_not_grow_and_stops_the_queries_that_it_has_left(page: Page) -> None:
+    session = page.context.new_cdp_session(page)
+
+    def size_after_visits(first: int, last: int) -> tuple[int, int]:
+        page.evaluate(
+            """async ([first, last]) => {
+                const { setParams } = await import("./route.js");
+                for (let n = first; n < last; n++) setParams({ run: n + "x".repeat(20000) });
+                setParams({ run: "" });
+            }""",
+            [first, last],
+        )
+        page.wait_for_event("response", lambda response: response.url.endswith("/about"))
+        session.send("HeapProfiler.collectGarbage")
+        return session.send("Memory.getDOMCounters")["nodes"], session.send("Runtime.getHeapUsage")["usedSize"]
+
+    page.goto("#workflows?search=nothing")
+    wait_loaded(page)
+    asked: list[str] = []
+    page.on("request", lambda request: asked.append(request.url.rpartition("/")[2]))
+    nodes, heap = size_after_visits(0, 20)
+    later_nodes, later_heap = size_after_visits(20, 170)  # To keep their queries would take 6 MB.
+    assert later_nodes < nodes + 100
+    assert later_heap < heap + 1_000_000
+    assert "show_run" not in asked
+
+
+@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])
+def test_every_view_is_accessible_and_fits_the_screen(page: Page, shop: Shop, width: int, scheme: str) -> None:
+    def check() -> None:
+        wait_loaded(page)
+        found = page.evaluate("axe.run({resultTypes: ['violations']}).then((result) => result.violations)")
+        assert not [(page.url, each["id"], each["nodes"][0]["html"]) for each in found]
+        assert page.evaluate("document.documentElement.scrollWidth") <= width, page.url
+        expect(page.get_by_role("alert")).to_have_count(0)
+
+    shop.buy("parked", sku="cup")
+    shop.buy("dead", postcode="AT-6900")
+    page.set_viewport_size({"width": width, "height": 800})
+    page.emulate_media(color_scheme=scheme)
+    page.goto("#overview")
+    expect(page.get_by_role("listitem").filter(has_text="dead letter")).to_be_visible()
+    page.evaluate(AXE.read_text())
+    for view in VIEWS:
+        page.goto(f"#{view}")
+        expect(page.locator("nav [aria-current]")).to_have_attribute("href", f"#{view}")
+        if view not in {"config", "chaos"}:
+            page.locator(".pick").first.click()
+        check()
+    for opener in (button(page, "Kill").first, page.get_by_role("button", name="Find")):
+        opener.click()
+        check()
+        page.keyboard.press("Escape")
+
+
+def test_a_trace_reaches_from_the_request_to_the_event_handler(page: Page, shop: Shop) -> None:
+    trace_id = "4bf92f3577b34da6a3ce929d0e0e4736"
+    headers = {"traceparent": f"00-{trace_id}-00f067aa0ba902b7-01"}
+    order = {"order": {"id": "traced", "sku": "tea"}}
+    httpx.post(f"{shop.url()}/Shop/buy", json=order, headers=headers, timeout=PATIENCE_S).raise_for_status()
+    wait_until(lambda: shop.call("shipped", order="traced"))
+    page.goto(f"#traces?id={trace_id}")
+    expect(page.locator(".waterfall .label")).to_contain_text(["POST /Shop/buy", "checkout", "process orders"])
+    panel(page, "Trace").get_by_role("link", name="process orders").click()
+    expect(panel(page, "process orders")).to_contain_text("shipping")
+
+
+def test_bad_links_are_explained(page: Page) -> None:
+    page.goto("#nowhere")
+    expect(page.locator("h1")).to_have_text("There is no such page.")
+    page.goto("#workflows?run=checkout/none")
+    expect(page.get_by_role("alert")).to_contain_text("none")
+
+
+def test_logging_in_and_losing_the_node(page: Page, tmp_path: Path) -> None:
+    token = "a-token-that-is-long-enough-for-a-node"
+    with running_shop(tmp_path, 1, COTERIE_HTTP_TOKEN=token) as shop:
+        page.goto(f"{shop.url()}/console#topics")
+        page.get_by_label("Token").press_sequentially("wrong\n")
+        expect(page.get_by_role("alert")).to_contain_text("token is not")
+        page.get_by_label("Token").fill(token)
+        button(page, "Log in").click()
+        expect(page.locator("h1")).to_contain_text("No dead letters")
+        expect(page.get_by_role("link", name="Chaos")).to_have_count(0)
+        pid = shop.starts("shop-1")[-1]["pid"]
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            expect(page.locator(".banner")).to_contain_text("shop-1, which serves this page, does not answer")
+            expect(row(page, "orders")).to_be_visible()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        expect(page.locator(".banner")).to_be_hidden()
