@@ -79,5 +79,5 @@ def chromium() -> Iterator[Browser]:
 
 
 def wait_loaded(page: Page) -> None:
-    expect(page.locator(".view h1")).not_to_contain_text("Checking")
+    expect(page.locator(".view h1")).to_be_visible()
     expect(page.locator("[aria-busy]")).to_have_count(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from dataclasses import dataclass
 
 from coterie import App, Lease, Retry, step
@@ -31,12 +32,13 @@ parcels = app.map("parcels", str)
 orders = app.topic("orders", Order, key=lambda order: order.id, partitions=3)
 
 
-@app.service
 class Payments:
     async def charge(self, order: Order) -> None:
         await asyncio.sleep(random.uniform(0.02, 0.06))
 
 
+if "shop-1" not in " ".join(sys.argv):  # This makes shop-1 call the other nodes.
+    app.service(Payments)
 payments = app.client(Payments)
 
 

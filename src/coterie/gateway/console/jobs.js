@@ -10,7 +10,7 @@ import { badge, faint, footer, headline, loaded, padded, panel, pick, prose, tab
 /** @typedef {import("coterie-api").Api["jobs"]["result"]["jobs"][number]} Job */
 
 /** @type {Record<string, import("./widgets.js").Icon>} */
-const ICONS = { done: "ok", running: "dot", skipped: "undo", missed: "undo" };
+const ICONS = { done: "ok", running: "dot", skipped: "undo" };
 
 export function jobs() {
   return loaded(live("jobs", {}), ({ jobs: all }) => {
@@ -19,7 +19,7 @@ export function jobs() {
     const failed = all.filter(({ history }) => !ICONS[history.at(-1)?.outcome ?? "done"]).map(({ name }) => name);
     const paused = all.filter((job) => job.paused).map(({ name }) => name);
     return [
-      headline(failed.length ? `The last run of ${list(failed)} failed.` : "No job failed in its last run.", paused.length ? `Paused: ${list(paused)}.` : "No job is paused."),
+      headline(failed.length ? `${list(failed)} failed or missed the last run.` : "No job failed or missed its last run.", paused.length ? `Paused: ${list(paused)}.` : "No job is paused."),
       panel("Schedules", {}, table(all, { key: ({ name }) => name, current: chosen.name }, [
         ["Job", ({ name }) => pick({ job: name }, name), "wrap"],
         ["Schedule", ({ schedule }) => schedule.words, "wrap wide"],

@@ -8,7 +8,7 @@ import { live } from "./live.js";
 import { cursor, ratesPanel } from "./rates.js";
 import { param } from "./route.js";
 import { cli } from "./session.js";
-import { topology } from "./topology.js";
+import { CLIENTS, topology } from "./topology.js";
 import { badge, facts, footer, headline, link, loaded, padded, panel, pick, problem, table } from "./widgets.js";
 
 /** @import { NodeSummary, Top } from "coterie-api" */
@@ -21,7 +21,7 @@ export function overview() {
   const top = at ? live("top", { at, window_s: 30 }, { smooth: true, version: 0 }).data : now;
   const title = data ? verdict(data.findings) : error ? "The cluster cannot be checked." : "Checking the cluster…";
   return [
-    headline(h("span", { role: "status" }, title), nodes.data && now && summary(nodes.data, now)),
+    headline(h("span", { role: "status", "aria-busy": (!data && !error) || null }, title), nodes.data && now && summary(nodes.data, now)),
     error && error.status > 0 && problem(error),
     data && findingList(data.findings),
     panel("Who calls whom", { columns: 7, detail: true, note: at ? `calls at ${moment(at)}, on the nodes of now` : "calls per second, and their mean time" },
@@ -76,7 +76,11 @@ function links(nodes, top) {
     const latencyS = sum(edges, (edge) => edge.per_s * (edge.latency_s ?? 0)) / perS || null;
     if (perS) found.set(key, { from: edges[0].caller, to: edges[0].callee, perS, latencyS, cut: false });
   }
-  for (const { name: to, suspected_by } of cursor() ? [] : nodes) {
+  for (const { name: to, calls } of top?.nodes ?? []) {
+const perS = calls.per_s - sum(top?.edges ?? [], (edge) => (edge.callee === to ? edge.per_s : 0));
+if (perS > 0.01) found.set(to, { from: CLIENTS, to, perS, latencyS: null, cut: false });
+}
+for (const { name: to, suspected_by } of cursor() ? [] : nodes) {
     for (const from of suspected_by) found.set(`${from} ${to}`, { from, to, perS: 0, latencyS: null, cut: true });
   }
   return [...found.values()];

@@ -6,22 +6,26 @@ import { here } from "./route.js";
 
 /** @typedef {{ name: string, zone: string, healthy: boolean, lines: string[] }} Vertex */
 /** @typedef {{ from: string, to: string, perS: number, latencyS: number | null, cut: boolean }} Link */
-/** @typedef {Vertex & { x: number, y: number, angle: number }} Placed */
+/** @typedef {{ x: number, y: number }} Position */
+/** @typedef {Vertex & Position & { angle: number }} Placed */
 
 const MAX_CARDS = 6;
 const MAX_LABELS = 72;
 const MAX_LINKS = 60;
 const CARD_HEIGHT = 66;
+/** The source of all calls that do not come from another node. No node's name has a space. */
+export const CLIENTS = "clients and own code";
 export const phone = matchMedia("(max-width: 600px)");
 
 /** @param {Vertex[]} nodes @param {Link[]} links @param {string} chosen The node whose links stand out. */
 export function topology(nodes, links, chosen) {
   const cards = nodes.length <= MAX_CARDS;
   const width = phone.matches ? (cards ? 400 : 480) : 680;
-  const height = cards ? (nodes.length < 3 ? 160 : 360) : 480;
+  const height = cards ? 380 : 480;
   const cardWidth = phone.matches ? 140 : 184;
   const placed = cards ? stretch(ring(nodes, 1, 0), width - cardWidth - 40, height - CARD_HEIGHT - 48) : ring(nodes, 164, 1);
-  const byName = new Map(placed.map((node) => [node.name, node]));
+  const hub = { x: 0, y: nodes.length < 3 ? -120 : cards && nodes.length % 2 ? 24 : 0 };
+  const byName = new Map(placed.map(({ name, x, y }) => [name, { x, y }])).set(CLIENTS, hub);
   const relevant = links.filter(({ from, to }) => from !== to && (!chosen || chosen === from || chosen === to));
   const shown = relevant.sort((a, b) => +b.cut - +a.cut || b.perS - a.perS).slice(0, MAX_LINKS);
   const busiest = Math.max(1, ...shown.map((link) => link.perS));
@@ -32,11 +36,12 @@ export function topology(nodes, links, chosen) {
       !cards && zones.map(([, members]) => h("polyline.zone", { points: members.map(({ x, y }) => `${x},${y}`).join(" ") })),
       shown.map((link) => {
         const [from, to] = [byName.get(link.from), byName.get(link.to)];
-        return from && to && curve(link, from, to, { cards, busiest, labelled: cards && (!!chosen || shown.length <= 6) });
+        return from && to && curve(link, from, to, { cards, busiest, labelled: cards && link.from !== CLIENTS && (!!chosen || shown.length <= 9) });
       }),
       !cards && zones.map(([zone, members]) => zoneLabel(zone, members[members.length >> 1])),
-      placed.map((node) => {
-        const current = node.name === chosen;
+      shown.some((link) => link.from === CLIENTS) && h("g.hub", {}, h("title", {}, "Calls from clients, and from a node's own code"),
+h("circle", { cx: hub.x, cy: hub.y, r: 28 }), h("text", { x: hub.x, y: hub.y + 4 }, "callers")),
+placed.map((node) => { const current = node.name === chosen;
         const props = { key: node.name, href: here({ node: current ? "" : node.name }), "aria-current": current || null };
         return h("a.node", { ...props, class: !node.healthy && "down" },
           h("title", {}, [node.name, ...node.lines].join(", ")),
@@ -71,16 +76,16 @@ function stretch(nodes, width, height) {
 }
 
 /**
- * @param {Link} link @param {Placed} from @param {Placed} to
+ * @param {Link} link @param {Position} from @param {Position} to
  * @param {{ cards: boolean, busiest: number, labelled: boolean }} options
  */
 function curve(link, from, to, { cards, busiest, labelled }) {
   const [midX, midY, dx, dy] = [(from.x + to.x) / 2, (from.y + to.y) / 2, to.x - from.x, to.y - from.y];
   // Between cards, the two directions bend apart. Between dots, they bend towards the centre.
-  const bend = 36 / Math.hypot(dx, dy);
+  const bend = link.from === CLIENTS ? 0 : 36 / Math.hypot(dx, dy);
   const [x, y] = cards ? [midX - dy * bend, midY + dx * bend] : [midX * 0.3, midY * 0.3];
   const d = `M${from.x} ${from.y}Q${x} ${y} ${to.x} ${to.y}`;
-  const text = link.cut ? "no answer" : `${number(link.perS)}/s, ${duration(link.latencyS)}`;
+  const text = link.cut ? "no answer" : `${number(link.perS)}/s${link.latencyS ? `, ${duration(link.latencyS)}` : ""}`;
   return h("g.link", { key: `${link.from} ${link.to}`, class: link.cut && "cut" },
     h("title", {}, `${link.from} to ${link.to}: ${text}`),
     h("path", { d, "stroke-width": 1 + ((cards ? 3 : 1) * link.perS) / busiest }),
