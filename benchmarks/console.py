@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from coterie import App
+from coterie import App, wait_for
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns
 
@@ -43,7 +43,7 @@ approved = app.signal("approved", bool)
 @app.workflow
 async def order(number: int) -> None:
     if number % 2:
-        await approved.wait()
+        await wait_for(approved)
 
 
 @app.service
@@ -57,7 +57,7 @@ class Orders:
 def cluster(data: str, nodes: int) -> Iterator[str]:
     """Run the nodes, and yield the URL of one."""
     command = [sys.executable, "-m", "coterie", "up", "benchmarks.console:app", "--json", "--zones=a,b,c"]
-    command += [f"--nodes={nodes}", f"--data={data}", "--http=127.0.0.1:0", "--lease=60"]
+    command += [f"--nodes={nodes}", f"--data={data}", "--http=127.0.0.1:0", "--lease-s=60"]
     log = Path(data, "events")
     with log.open("w") as output, subprocess.Popen(command, stdout=output) as up:
         try:

@@ -29,7 +29,9 @@ def typescript(schema: dict[str, Any]) -> str:
         case {"properties": fields}:
             # A request may leave out fields with a default. An answer has them all.
             required = schema["required"] if schema["title"].endswith("Arguments") else fields
-            members = (f"{name}{'' if name in required else '?'}: {typescript(fields[name])}" for name in fields)
+            members = (
+                f"{name}{'' if name in required else '?'}: {typescript(fields[name])}" for name in fields
+            )
             return f"{{ {'; '.join(members)} }}"
         case {"type": "object"}:
             return f"Record<string, {typescript(schema.get('additionalProperties', {}))}>"

@@ -18,7 +18,18 @@ import httpx
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 PATIENCE_S = 120
-VIEWS = ("overview", "traces", "workflows", "topics", "services", "state", "jobs", "config", "errors", "chaos")
+VIEWS = (
+    "overview",
+    "traces",
+    "workflows",
+    "topics",
+    "services",
+    "state",
+    "jobs",
+    "config",
+    "errors",
+    "chaos",
+)
 
 
 def wait_until(condition: Callable[[], Any]) -> Any:
@@ -58,9 +69,22 @@ class Shop:
 @contextmanager
 def running_shop(folder: Path, nodes: int, *options: str, **environment: str) -> Iterator[Shop]:
     shutil.copy(Path(__file__).with_name("troubled_shop.py"), folder / "shop.py")
-    command = [sys.executable, "-m", "coterie", "up", "shop.py", "--json", "--http=127.0.0.1:0", f"--nodes={nodes}", *options]
+    command = [
+        sys.executable,
+        "-m",
+        "coterie",
+        "up",
+        "shop.py",
+        "--json",
+        "--http=127.0.0.1:0",
+        f"--nodes={nodes}",
+        *options,
+    ]
     env = {**os.environ, "COTERIE_TRACE_SAMPLE": "1", **environment}
-    with (folder / "events").open("w") as events, subprocess.Popen(command, cwd=folder, env=env, stdout=events) as up:
+    with (
+        (folder / "events").open("w") as events,
+        subprocess.Popen(command, cwd=folder, env=env, stdout=events) as up,
+    ):
         try:
             shop = Shop(folder)
             for number in range(nodes):

@@ -227,7 +227,9 @@ def test_a_tab_does_not_grow_and_stops_the_queries_that_it_has_left(page: Page) 
         )
         page.wait_for_event("response", lambda response: response.url.endswith("/about"))
         session.send("HeapProfiler.collectGarbage")
-        return session.send("Memory.getDOMCounters")["nodes"], session.send("Runtime.getHeapUsage")["usedSize"]
+        return session.send("Memory.getDOMCounters")["nodes"], session.send("Runtime.getHeapUsage")[
+            "usedSize"
+        ]
 
     page.goto("#workflows?search=nothing")
     wait_loaded(page)
@@ -241,7 +243,9 @@ def test_a_tab_does_not_grow_and_stops_the_queries_that_it_has_left(page: Page) 
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])
-def test_every_view_is_accessible_and_fits_the_screen(page: Page, shop: Shop, width: int, scheme: str) -> None:
+def test_every_view_is_accessible_and_fits_the_screen(
+    page: Page, shop: Shop, width: int, scheme: str
+) -> None:
     def check() -> None:
         wait_loaded(page)
         found = page.evaluate("axe.run({resultTypes: ['violations']}).then((result) => result.violations)")
@@ -275,7 +279,9 @@ def test_a_trace_reaches_from_the_request_to_the_event_handler(page: Page, shop:
     httpx.post(f"{shop.url()}/Shop/buy", json=order, headers=headers, timeout=PATIENCE_S).raise_for_status()
     wait_until(lambda: shop.call("shipped", order="traced"))
     page.goto(f"#traces?id={trace_id}")
-    expect(page.locator(".waterfall .label")).to_contain_text(["POST /Shop/buy", "checkout", "process orders"])
+    expect(page.locator(".waterfall .label")).to_contain_text(
+        ["POST /Shop/buy", "checkout", "process orders"]
+    )
     panel(page, "Trace").get_by_role("link", name="process orders").click()
     expect(panel(page, "process orders")).to_contain_text("shipping")
 

@@ -38,18 +38,25 @@ export function actionButton(label, name, args, options = {}) {
 export function offer(label, name, args, options = {}) {
   if (!about().may_act) return null;
   const { data } = preview(name, args);
-  return h("div.offer", { key: label }, actionButton(label, name, args, options),
-    h("div", {}, h("p", {}, prose(options.effect ?? data?.consequence ?? "")), data && command(data.command)));
+  return h(
+    "div.offer",
+    { key: label },
+    actionButton(label, name, args, options),
+    h("div", {}, h("p", {}, prose(options.effect ?? data?.consequence ?? "")), data && command(data.command)),
+  );
 }
 
 /** @param {Action} name @param {any} args */
 export function preview(name, args, smooth = false) {
-  return live(`${name}/preview`, args, { version: 0, smooth });
+  return live(`${name}/preview`, args, { once: true, smooth });
 }
 
 /** Say why an action failed, and warn if it may have taken effect. @param {ApiError} error */
 function failure(error) {
-  return [problem(error), error.outcome === "unknown" && remark("It may have taken effect. Check before you try again.")];
+  return [
+    problem(error),
+    error.outcome === "unknown" && remark("It may have taken effect. Check before you try again."),
+  ];
 }
 
 /** @param {string} label @param {Action} name @param {any} initial @param {Options<any>} options */
@@ -89,20 +96,41 @@ function confirm(label, name, initial, { fields = {}, done, effect }) {
       args = { ...args, [key]: numeric ? Number(value) : value };
       redraw();
     });
-    const props = { value: initial[key], oninput, spellcheck: "false", ...(numeric && { type: "number", step: "any" }) };
-    return h("label", { key }, text, key === "value" ? h("textarea", { ...props, rows: 6 }) : h("input", props));
+    const props = {
+      value: initial[key],
+      oninput,
+      spellcheck: "false",
+      ...(numeric && { type: "number", step: "any" }),
+    };
+    return h(
+      "label",
+      { key },
+      text,
+      key === "value" ? h("textarea", { ...props, rows: 6 }) : h("input", props),
+    );
   }
 
   function draw() {
     const answer = preview(name, args, args !== initial);
-    return h("form", { onsubmit },
+    return h(
+      "form",
+      { onsubmit },
       h("h2", { id: "dialog-title" }, answer.data?.title ?? label),
       loaded(answer, ({ consequence }) => h("p", {}, prose(effect ?? consequence))),
       Object.entries(fields).map(input),
-      h("label", {}, "Reason, for the audit log", h("input", { name: "reason", maxlength: 200, autocomplete: "off" })),
+      h(
+        "label",
+        {},
+        "Reason, for the audit log",
+        h("input", { name: "reason", maxlength: 200, autocomplete: "off" }),
+      ),
       answer.data && command(answer.data.command),
       error && failure(error),
-      row(button("Close", closeDialog), h("button.primary", { disabled: !answer.data, "aria-disabled": busy }, busy ? "Working…" : label)));
+      row(
+        button("Close", closeDialog),
+        h("button.primary", { disabled: !answer.data, "aria-disabled": busy }, busy ? "Working…" : label),
+      ),
+    );
   }
   openDialog(draw);
 }

@@ -26,7 +26,10 @@ export async function request(name, args, cancel) {
   // `about` is the heartbeat. It does no work, so a paused node is noticed soon.
   const timeout = AbortSignal.timeout(name === "about" ? 5000 : 120_000);
   const signal = cancel ? AbortSignal.any([cancel, timeout]) : timeout;
-  const headers = { "content-type": "application/json", ...(credentials.token && { authorization: `Bearer ${credentials.token}` }) };
+  const headers = {
+    "content-type": "application/json",
+    ...(credentials.token && { authorization: `Bearer ${credentials.token}` }),
+  };
   let response, body;
   try {
     response = await fetch(`api/${name}`, { method: "POST", headers, body: toJson(args), signal });

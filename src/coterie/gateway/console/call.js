@@ -22,15 +22,26 @@ export function callPanel({ method, doc, schema, streaming }) {
   const args = { method, arguments: argumentsOf(fields) };
   const line = about().may_act && preview("call", args, true).data?.command;
   const done = (/** @type {Reply} */ reply) => (own.reply = reply);
-  return panel(`Call ${method}`, { columns: 5, detail: true }, padded(
-    doc && remark(prose(doc)),
-    about().may_act ? fields.map(input) : remark("Only operators may call methods from here."),
-    line && command(line),
-    row(actionButton("Call", "call", args, { primary: true, done, fields: { tenant: "Tenant, if the app has tenants" } })),
-    own.reply && [
-      badge("ok", `${streaming ? "First items" : "Last reply"}, after ${duration(own.reply.took_s)}`),
-      own.reply.values.map(jsonBlock),
-    ]));
+  return panel(
+    `Call ${method}`,
+    { columns: 5, detail: true },
+    padded(
+      doc && remark(prose(doc)),
+      about().may_act ? fields.map(input) : remark("Only operators may call methods from here."),
+      line && command(line),
+      row(
+        actionButton("Call", "call", args, {
+          primary: true,
+          done,
+          fields: { tenant: "Tenant, if the app has tenants" },
+        }),
+      ),
+      own.reply && [
+        badge("ok", `${streaming ? "First items" : "Last reply"}, after ${duration(own.reply.took_s)}`),
+        own.reply.values.map(jsonBlock),
+      ],
+    ),
+  );
 }
 
 /** @param {Schema} schema @param {Schema} root @returns {Schema} */
@@ -44,22 +55,39 @@ function resolve(schema, root) {
 function fieldsOf(object, root, parents) {
   const { properties = {}, required: names = [] } = resolve(object, root);
   return Object.keys(properties).map((name) => {
-    const [schema, path, required] = [resolve(properties[name], root), [...parents, name], names.includes(name)];
+    const [schema, path, required] = [
+      resolve(properties[name], root),
+      [...parents, name],
+      names.includes(name),
+    ];
     const nested = required && schema.properties && path.length < MAX_DEPTH;
-    return { name, path: path.join("."), schema, required, parts: nested ? fieldsOf(schema, root, path) : undefined };
+    return {
+      name,
+      path: path.join("."),
+      schema,
+      required,
+      parts: nested ? fieldsOf(schema, root, path) : undefined,
+    };
   });
 }
 
 /** Whether the user types plain text, as opposed to JSON. @param {Schema} schema @returns {boolean} */
 function isText({ type, enum: values, anyOf }) {
-  return anyOf?.every((/** @type {Schema} */ each) => each.type === "null" || isText(each)) ?? (type ?? typeof values?.[0]) === "string";
+  return (
+    anyOf?.every((/** @type {Schema} */ each) => each.type === "null" || isText(each)) ??
+    (type ?? typeof values?.[0]) === "string"
+  );
 }
 
 /** Return JSON text. The node checks it, and says what is wrong with it. @param {Field[]} fields @returns {string} */
 function argumentsOf(fields) {
   const members = fields.flatMap(({ name, path, schema, required, parts }) => {
     const text = form.typed.get(path) ?? "";
-    const json = parts ? argumentsOf(parts) : isText(schema) && (text || required) ? JSON.stringify(text) : text;
+    const json = parts
+      ? argumentsOf(parts)
+      : isText(schema) && (text || required)
+        ? JSON.stringify(text)
+        : text;
     return json ? `${JSON.stringify(name)}: ${json}` : [];
   });
   return `{${members.join(", ")}}`;
@@ -80,8 +108,26 @@ function input({ path, schema, required, parts }) {
   }
   const props = { value: form.typed.get(path) ?? "", oninput };
   const options = schema.type === "boolean" ? [true, false] : schema.enum;
-  const type = isText(schema) ? (schema.format ?? "text") : /integer|number|boolean/.test(schema.type) ? schema.type : "JSON";
-  return h("label", { key: path }, h("span", {}, path, " ", faint(type, !required && ", optional")),
-    options ? h("select", props, ["", ...options].map((option) => h("option", {}, String(option))))
-      : h("input", { ...props, onkeydown, autocapitalize: "off", placeholder: JSON.stringify(schema.default) }));
+  const type = isText(schema)
+    ? (schema.format ?? "text")
+    : /integer|number|boolean/.test(schema.type)
+      ? schema.type
+      : "JSON";
+  return h(
+    "label",
+    { key: path },
+    h("span", {}, path, " ", faint(type, !required && ", optional")),
+    options
+      ? h(
+          "select",
+          props,
+          ["", ...options].map((option) => h("option", {}, String(option))),
+        )
+      : h("input", {
+          ...props,
+          onkeydown,
+          autocapitalize: "off",
+          placeholder: JSON.stringify(schema.default),
+        }),
+  );
 }

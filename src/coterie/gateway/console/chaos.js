@@ -15,13 +15,24 @@ const FOR_S = 30;
 const fields = { for_s: "Seconds until it ends" };
 
 export function chaos() {
-  if (!about().chaos) return headline("Chaos is turned off.", prose("To break a development cluster, start it with `coterie up --chaos`."));
+  if (!about().chaos)
+    return headline(
+      "Chaos is turned off.",
+      prose("To break a development cluster, start it with `coterie up --chaos`."),
+    );
   const faults = live("faults", {});
   const active = faults.data?.some((fault) => fault.active);
   return [
-    headline("Break something, and watch the cluster heal.", "This is for development only. Every fault ends by itself."),
+    headline(
+      "Break something, and watch the cluster heal.",
+      "This is for development only. Every fault ends by itself.",
+    ),
     loaded(live("nodes", {}, { everyS: 1 }), (nodes) => [nodePanel(nodes), networkPanel(nodes)]),
-    panel("Faults", { columns: 7, note: active && actionButton("Heal all", "heal", {}) }, loaded(faults, faultTable)),
+    panel(
+      "Faults",
+      { columns: 7, note: active && actionButton("Heal all", "heal", {}) },
+      loaded(faults, faultTable),
+    ),
     ratesPanel(),
     findingList(diagnosis().data?.findings.filter(({ area }) => area === "nodes") ?? []),
   ];
@@ -29,32 +40,71 @@ export function chaos() {
 
 /** @param {NodeSummary[]} nodes */
 function nodePanel(nodes) {
-  return panel("Nodes", { columns: 7 }, table(nodes, { key: ({ name }) => name }, [
-    ["Node", ({ name }) => [name, name === about().node && faint(" serves this page")], "wrap"],
-    ["State", nodeBadge],
-    ["Started", ({ started }) => moment(started), "numeric wide"],
-    ["Actions", ({ name: node }) => [actionButton("Pause", "pause_node", { node, for_s: FOR_S }, { fields }), actionButton("Kill", "kill_node", { node })], "controls"],
-  ]));
+  return panel(
+    "Nodes",
+    { columns: 7 },
+    table(nodes, { key: ({ name }) => name }, [
+      ["Node", ({ name }) => [name, name === about().node && faint(" serves this page")], "wrap"],
+      ["State", nodeBadge],
+      ["Started", ({ started }) => moment(started), "numeric wide"],
+      [
+        "Actions",
+        ({ name: node }) => [
+          actionButton("Pause", "pause_node", { node, for_s: FOR_S }, { fields }),
+          actionButton("Kill", "kill_node", { node }),
+        ],
+        "controls",
+      ],
+    ]),
+  );
 }
 
 /** @param {NodeSummary[]} nodes */
 function networkPanel(nodes) {
   const zones = new Set(nodes.filter(({ zone }) => zone).map(({ zone }) => `zone:${zone}`));
   const link = { other: "The other side: a node, zone:NAME, or empty for all others", ...fields };
-  return panel("Network", { columns: 5 }, table([...zones, ...nodes.map(({ name }) => name)], { key: (side) => side }, [
-    ["Links of", (side) => side.replace(":", " ")],
-    ["Actions", (side) => [
-      actionButton("Slow down", "slow_link", { side, delay_s: 0.2, for_s: FOR_S }, { fields: { delay_s: "Delay in seconds", ...link } }),
-      actionButton("Partition", "partition", { side, for_s: FOR_S }, { fields: link }),
-    ], "controls"],
-  ]));
+  return panel(
+    "Network",
+    { columns: 5 },
+    table([...zones, ...nodes.map(({ name }) => name)], { key: (side) => side }, [
+      ["Links of", (side) => side.replace(":", " ")],
+      [
+        "Actions",
+        (side) => [
+          actionButton(
+            "Slow down",
+            "slow_link",
+            { side, delay_s: 0.2, for_s: FOR_S },
+            { fields: { delay_s: "Delay in seconds", ...link } },
+          ),
+          actionButton("Partition", "partition", { side, for_s: FOR_S }, { fields: link }),
+        ],
+        "controls",
+      ],
+    ]),
+  );
 }
 
 /** @param {Fault[]} faults */
 function faultTable(faults) {
-  return table(faults.toSorted((a, b) => b.began - a.began), { key: ({ began }) => began, empty: "Nothing has been broken yet." }, [
-    ["Time", ({ began }) => moment(began)],
-    ["Fault", ({ kind, nodes, others, delay_s }) => [`${capitalize(kind)} ${list(nodes)}`, others.length > 0 && ` ↔ ${list(others)}`, !!delay_s && ` by ${duration(delay_s)}`], "wrap"],
-    ["State", ({ active, until }) => (active ? badge("wait", `Until ${moment(until)}`) : badge("ok", "Over"))],
-  ]);
+  return table(
+    faults.toSorted((a, b) => b.began - a.began),
+    { key: ({ began }) => began, empty: "Nothing has been broken yet." },
+    [
+      ["Time", ({ began }) => moment(began)],
+      [
+        "Fault",
+        ({ kind, nodes, others, delay_s }) => [
+          `${capitalize(kind)} ${list(nodes)}`,
+          others.length > 0 && ` ↔ ${list(others)}`,
+          !!delay_s && ` by ${duration(delay_s)}`,
+        ],
+        "wrap",
+      ],
+      [
+        "State",
+        ({ active, until }) => (active ? badge("wait", `Until ${moment(until)}`) : badge("ok", "Over")),
+      ],
+    ],
+  );
 }

@@ -6,7 +6,20 @@ import { count, moment, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { address, param } from "./route.js";
 import { cli } from "./session.js";
-import { block, code, facts, footer, headline, link, loaded, missingNodes, padded, panel, row, table } from "./widgets.js";
+import {
+  block,
+  code,
+  facts,
+  footer,
+  headline,
+  link,
+  loaded,
+  missingNodes,
+  padded,
+  panel,
+  row,
+  table,
+} from "./widgets.js";
 
 /** @import { ErrorGroup } from "coterie-api" */
 
@@ -17,11 +30,26 @@ export function errors() {
     const fields = { levels: "Levels, such as info,coterie.topics=debug", for_s: "Seconds" };
     return [
       headline(
-        total ? `${count(groups.length, "kind")} of error occurred in the last hour.` : "No errors in the last hour.",
+        total
+          ? `${count(groups.length, "kind")} of error occurred in the last hour.`
+          : "No errors in the last hour.",
         total > 0 && `The nodes logged ${count(total, "error")}. Pick one to see its traceback. `,
-        dropped > 0 && `${number(dropped)} more did not fit in memory.`),
-      panel("Errors, grouped", { note: actionButton("Change log level", "set_log_level", { levels: "debug", for_s: 600 }, { fields }) },
-        errorTable(groups), missingNodes(silent), footer(cli("errors"))),
+        dropped > 0 && `${number(dropped)} more did not fit in memory.`,
+      ),
+      panel(
+        "Errors, grouped",
+        {
+          note: actionButton(
+            "Change log level",
+            "set_log_level",
+            { levels: "debug", for_s: 600 },
+            { fields },
+          ),
+        },
+        errorTable(groups),
+        missingNodes(silent),
+        footer(cli("errors")),
+      ),
       chosen && detail(chosen),
     ];
   });
@@ -29,22 +57,34 @@ export function errors() {
 
 /** @param {ErrorGroup[]} groups */
 export function errorTable(groups) {
-  return table(groups, { key: ({ id }) => id, current: param("id"), empty: "The nodes have logged no errors." }, [
-    ["Error", ({ id, type, logger }) => h("a.pick", { href: address("errors", { id }) }, type || logger)],
-    ["Message", (group) => group.message.slice(0, 200), "wrap"],
-    ["Where", (group) => code(group.where), "wide"],
-    ["Times", (group) => number(group.count), "numeric"],
-    ["Last", (group) => moment(group.last), "numeric wide"],
-  ]);
+  return table(
+    groups,
+    { key: ({ id }) => id, current: param("id"), empty: "The nodes have logged no errors." },
+    [
+      ["Error", ({ id, type, logger }) => h("a.pick", { href: address("errors", { id }) }, type || logger)],
+      ["Message", (group) => group.message.slice(0, 200), "wrap"],
+      ["Where", (group) => code(group.where), "wide"],
+      ["Times", (group) => number(group.count), "numeric"],
+      ["Last", (group) => moment(group.last), "numeric wide"],
+    ],
+  );
 }
 
 /** @param {ErrorGroup} group */
 function detail({ type, logger, message, first, last, nodes, traces, traceback }) {
-  return panel(type || logger, { detail: true, note: `${moment(first)} to ${moment(last)}` }, padded(
-    facts({
-      Message: message,
-      Nodes: Object.entries(nodes).map(([node, n]) => `${node} (${number(n)})`).join(", "),
-      Traces: traces.length > 0 && row(traces.map((id) => link(address("traces", { id }), code(id.slice(0, 8))))),
-    }),
-    traceback && block(traceback)));
+  return panel(
+    type || logger,
+    { detail: true, note: `${moment(first)} to ${moment(last)}` },
+    padded(
+      facts({
+        Message: message,
+        Nodes: Object.entries(nodes)
+          .map(([node, n]) => `${node} (${number(n)})`)
+          .join(", "),
+        Traces:
+          traces.length > 0 && row(traces.map((id) => link(address("traces", { id }), code(id.slice(0, 8))))),
+      }),
+      traceback && block(traceback),
+    ),
+  );
 }

@@ -33,12 +33,16 @@ export function verdict(findings) {
   const urgent = findings.filter(needsYou).length;
   const healing = findings.length - urgent;
   const first = urgent ? `${count(urgent, "thing needs", "things need")} you.` : "Nothing needs you.";
-  return healing ? `${first} ${count(healing, "thing is healing by itself", "things are healing by themselves")}.` : first;
+  return healing
+    ? `${first} ${count(healing, "thing is healing by itself", "things are healing by themselves")}.`
+    : first;
 }
 
 /** @param {Finding[]} findings */
 export function findingList(findings) {
-  return findings.length > 0 && h("ol.panel", { "aria-label": "Findings, most urgent first" }, findings.map(item));
+  return (
+    findings.length > 0 && h("ol.panel", { "aria-label": "Findings, most urgent first" }, findings.map(item))
+  );
 }
 
 /** @param {Finding} finding */
@@ -48,11 +52,20 @@ function item(finding) {
   const urgent = needsYou(finding);
   const parked = check === "parked_workflows";
   const target = { status: parked ? "parked" : "", ...(parameter && { [parameter]: subjects[0] }) };
-  return h("li.finding", { key: `${check} ${subjects[0]}`, class: urgent && "urgent" },
+  return h(
+    "li.finding",
+    { key: `${check} ${subjects[0]}`, class: urgent && "urgent" },
     urgent ? badge("need", "Needs you") : badge("heal", "Healing"),
-    h("div.stack", {}, h("h2", {}, prose(summary)), remark(prose(consequence)),
-      finding.command && command(finding.command.replace("TARGET", () => quote(about().target)))),
+    h(
+      "div.stack",
+      {},
+      h("h2", {}, prose(summary)),
+      remark(prose(consequence)),
+      finding.command && command(finding.command.replace("TARGET", () => quote(about().target))),
+    ),
     row(
       parked && actionButton("Resume", "resume_runs", { paths: subjects }, { primary: true }),
-      view && h("a.button", { href: address(view, target) }, label)));
+      view && h("a.button", { href: address(view, target) }, label),
+    ),
+  );
 }

@@ -25,8 +25,13 @@ export function percent(part, whole) {
 export function duration(seconds) {
   if (seconds == null) return "–";
   /** @type {[number, string][]} */
-  const units = [[86400, "days"], [3600, "h"], [60, "min"]];
-  const [size, unit] = units.find(([size]) => seconds >= 2 * size) ?? (seconds < 1 ? [0.001, "ms"] : [1, "s"]);
+  const units = [
+    [86400, "days"],
+    [3600, "h"],
+    [60, "min"],
+  ];
+  const [size, unit] =
+    units.find(([size]) => seconds >= 2 * size) ?? (seconds < 1 ? [0.001, "ms"] : [1, "s"]);
   return `${number(Math.max(0, seconds) / size)}\u00a0${unit}`;
 }
 

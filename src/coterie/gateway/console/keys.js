@@ -46,7 +46,9 @@ export function onKey(event) {
 }
 
 export function isDark() {
-  return style.colorScheme ? style.colorScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  return style.colorScheme
+    ? style.colorScheme === "dark"
+    : matchMedia("(prefers-color-scheme: dark)").matches;
 }
 
 export function toggleTheme() {
@@ -67,17 +69,32 @@ function findAll(selector) {
 /** @param {number} step */
 function moveFocus(step) {
   const links = findAll(".pick");
-  links[Math.max(0, links.findIndex((link) => link.closest("tr, li")?.matches(":focus-within")) + step)]?.focus();
+  links[
+    Math.max(0, links.findIndex((link) => link.closest("tr, li")?.matches(":focus-within")) + step)
+  ]?.focus();
 }
 
 export function openHelp() {
   const keys = Object.fromEntries(Object.entries(KEYS).map(([key, [meaning]]) => [key, meaning]));
   // Speech input presses single keys by accident, so users can turn them off (WCAG 2.1.4).
   const onchange = () => (preferences.coterieKeysOff = preferences.coterieKeysOff ? "" : "yes");
-  openDialog(() => h("div.stack", {},
-    h("h2", { id: "dialog-title" }, "Keys"),
-    facts({ "Ctrl K": "Find a view, an action, a run or a trace", "1 to 9, 0": "Go to a view", ...keys }),
-    row(h("label.row", {}, h("input", { type: "checkbox", checked: !preferences.coterieKeysOff, onchange }), "Use single keys"), button("Close", closeDialog))));
+  openDialog(() =>
+    h(
+      "div.stack",
+      {},
+      h("h2", { id: "dialog-title" }, "Keys"),
+      facts({ "Ctrl K": "Find a view, an action, a run or a trace", "1 to 9, 0": "Go to a view", ...keys }),
+      row(
+        h(
+          "label.row",
+          {},
+          h("input", { type: "checkbox", checked: !preferences.coterieKeysOff, onchange }),
+          "Use single keys",
+        ),
+        button("Close", closeDialog),
+      ),
+    ),
+  );
 }
 
 /** Return the views, the actions on the page and the searches that fit. @param {string} text */
@@ -92,7 +109,8 @@ function paletteOptions(text) {
   const words = text.toLowerCase().split(" ");
   const options = known.filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)));
   if (/^[\da-f]{32}$/.test(text)) options.push(jump(`Open trace ${text}`, address("traces", { id: text })));
-  for (const view of text ? ["workflows", "traces"] : []) options.push(jump(`Search ${view} for ${text}`, address(view, { search: text })));
+  for (const view of text ? ["workflows", "traces"] : [])
+    options.push(jump(`Search ${view} for ${text}`, address(view, { search: text })));
   return options.slice(0, MAX_OPTIONS);
 }
 
@@ -119,10 +137,24 @@ export function openPalette() {
   }
   const named = { "aria-labelledby": "dialog-title" };
   const combobox = { ...named, role: "combobox", "aria-expanded": true, "aria-controls": "options" };
-  openDialog(() => h("div.stack", {},
-    h("h2", { id: "dialog-title" }, "Find a view, an action, a run or a trace"),
-    h("input", { ...combobox, "aria-activedescendant": `option-${active}`, oninput, onkeydown }),
-    h("ul", { ...named, id: "options", role: "listbox" }, options.map(({ label }, n) =>
-      h("li", { id: `option-${n}`, role: "option", "aria-selected": n === active, onclick: () => choose(n) }, label))),
-    row(button("Close", closeDialog))));
+  openDialog(() =>
+    h(
+      "div.stack",
+      {},
+      h("h2", { id: "dialog-title" }, "Find a view, an action, a run or a trace"),
+      h("input", { ...combobox, "aria-activedescendant": `option-${active}`, oninput, onkeydown }),
+      h(
+        "ul",
+        { ...named, id: "options", role: "listbox" },
+        options.map(({ label }, n) =>
+          h(
+            "li",
+            { id: `option-${n}`, role: "option", "aria-selected": n === active, onclick: () => choose(n) },
+            label,
+          ),
+        ),
+      ),
+      row(button("Close", closeDialog)),
+    ),
+  );
 }

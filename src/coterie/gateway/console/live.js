@@ -10,8 +10,7 @@ import { toJson } from "./format.js";
 /**
  * @typedef {object} Options
  * @property {number} [everyS] The time between an answer and the next request.
- * @property {string | number} [version] Do not poll, but ask again when this changes. It is for the app's
- *   data, because every read of that is audited.
+ * @property {boolean} [once] The answer does not change, so do not poll.
  * @property {boolean} [smooth] When the arguments change, keep the old answer until the new one arrives.
  * @property {string} [holdWhile] No updates while this selector matches, so that rows do not dodge the mouse.
  */
@@ -54,15 +53,14 @@ class Query {
     const began = performance.now();
     const answer = await request(this.name, this.args, signal).then(
       (data) => ({ data }),
-      (error) => ({ data: error.status >= 400 && error.status < 500 ? undefined : this.answer.data, error }),
+      (error) => ({ data: [400, 401, 403, 404, 422].includes(error.status) ? undefined : this.answer.data, error }),
     );
     if (signal.aborted) return;
     this.answer = answer;
     dispatchEvent(new Event("answer"));
-    const status = this.answer.error?.status ?? 200;
-    if (this.options.version !== undefined && status > 0 && status < 500) return;
+    if (this.options.once && !this.answer.error) return;
     // A cluster that answers slowly is asked less often. A refusal is audited, so it is not repeated at once.
-    const pauseMs = status === 403 ? Infinity : 4 * (performance.now() - began);
+    const pauseMs = [401, 403].includes(this.answer.error?.status ?? 0) ? Infinity : 4 * (performance.now() - began);
     this.#poll(Math.max(1000 * (this.options.everyS ?? 2), Math.min(pauseMs, MAX_PAUSE_MS)));
   }
 
@@ -91,7 +89,7 @@ export function live(name, args, options = {}) {
     const similar = options.smooth && [...previous.values()].find((each) => each.name === name);
     if (similar) query.answer = similar.answer;
     query.start(similar ? TYPING_MS : 0);
-  } else if (options.version !== query.options.version) query.start();
+  } 
   query.options = options;
   queries.set(key, query);
   return query.answer;

@@ -20,7 +20,13 @@ function page() {
   const answer = live("about", {});
   const { data, error } = answer;
   if (error?.status === 401 || error?.status === 403) return loginPage(error);
-  if (!data) return h("main.login", {}, h("h1", {}, "Connecting to the node"), loaded(answer, () => null));
+  if (!data)
+    return h(
+      "main.login",
+      {},
+      h("h1", {}, "Connecting to the node"),
+      loaded(answer, () => null),
+    );
   const urgent = diagnosis().data?.findings.filter(needsYou).map(viewOf) ?? [];
   const view = VIEWS.find(({ name }) => name === currentView());
   document.title = `${urgent.length ? `(${urgent.length}) ` : ""}${view?.title ?? "Not found"} · ${data.app} · Coterie`;
@@ -28,9 +34,12 @@ function page() {
   return [
     topBar(),
     navigation(urgent),
-    h("main", { key: "views", tabindex: -1, class: !error && !updates.frozen && "live" },
+    h(
+      "main",
+      { key: "views", tabindex: -1, class: !error && !updates.frozen && "live" },
       error && h("p.banner", { role: "alert" }, lost),
-      h("div.view", { key: currentView() }, content(view))),
+      h("div.view", { key: currentView() }, content(view)),
+    ),
     dialog(),
   ];
 }
@@ -46,7 +55,9 @@ function content(view) {
 }
 
 function topBar() {
-  return h("header.top", {},
+  return h(
+    "header.top",
+    {},
     button("Skip to the content", () => find("main")?.focus(), { class: "skip" }),
     h("b", {}, "Coterie"),
     h("span.app", {}, about().app),
@@ -54,7 +65,8 @@ function topBar() {
     button("Freeze", toggleFreeze, { "aria-pressed": updates.frozen }),
     button(["Find", h("kbd.wide", {}, "Ctrl K")], openPalette),
     button(isDark() ? "Light" : "Dark", toggleTheme),
-    button("Keys", openHelp, { class: "wide" }));
+    button("Keys", openHelp, { class: "wide" }),
+  );
 }
 
 /** @param {string[]} urgent The view of each finding that needs a person. */
@@ -62,17 +74,29 @@ function navigation(urgent) {
   const { node, version, principal, may_act } = about();
   const links = menu().map(({ name, title }) => {
     const n = urgent.filter((view) => name === "overview" || view === name).length;
-    return h("a", { href: address(name), "aria-current": name === currentView() && "page" },
-      title, n > 0 && h("b.need", {}, n, h("span.unseen", {}, " to look at")));
+    return h(
+      "a",
+      { href: address(name), "aria-current": name === currentView() && "page" },
+      title,
+      n > 0 && h("b.need", {}, n, h("span.unseen", {}, " to look at")),
+    );
   });
   function toggle() {
     menuOpen = !menuOpen;
     redraw();
   }
   const lines = [principal, !may_act && "Read-only access", `Served by ${node}`, `Coterie ${version}`];
-  return h("nav", { "aria-label": "Views" }, links,
+  return h(
+    "nav",
+    { "aria-label": "Views" },
+    links,
     button("More", toggle, { class: "more", "aria-expanded": menuOpen }),
-    h("p.faint.wide", {}, lines.map((line) => line && [line, h("br")])));
+    h(
+      "p.faint.wide",
+      {},
+      lines.map((line) => line && [line, h("br")]),
+    ),
+  );
 }
 
 function draw() {

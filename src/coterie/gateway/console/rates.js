@@ -25,29 +25,52 @@ export const cursor = () => Number(param("at")) || 0;
 export function ratesPanel() {
   const range = param("range") ? { since_s: 3600, step_s: 60 } : { since_s: 900, step_s: 10 };
   const history = live("history", range, { everyS: 5, smooth: true });
-  return panel("Rates", { columns: 5, note: tabs("range", [["", "15 minutes"], ["hour", "1 hour"]]) },
+  return panel(
+    "Rates",
+    {
+      columns: 5,
+      note: tabs("range", [
+        ["", "15 minutes"],
+        ["hour", "1 hour"],
+      ]),
+    },
     loaded(history, ({ points, silent }) => [
-      points.length > 1 ? charts(points) : remark("The nodes have only just started. Charts will appear shortly."),
+      points.length > 1
+        ? charts(points)
+        : remark("The nodes have only just started. Charts will appear shortly."),
       missingNodes(silent),
-    ]));
+    ]),
+  );
 }
 
 /** @param {Point[]} points */
 function charts(points) {
   const last = points.length - 1;
-  const index = cursor() ? Math.max(0, points.findLastIndex((point) => point.time <= cursor())) : last;
+  const index = cursor()
+    ? Math.max(
+        0,
+        points.findLastIndex((point) => point.time <= cursor()),
+      )
+    : last;
   const when = cursor() ? moment(points[index].time) : "Now";
   const oninput = withValue((value) => setParams({ at: +value < last ? points[+value].time : "" }));
-  return h("div.rates", {},
+  return h(
+    "div.rates",
+    {},
     SERIES.map(([label, read, format]) => {
       const values = points.map((point) => read(point) ?? 0);
       const value = read(points[index]);
-      return [h("span.remark", {}, label), sparkline(values, index, `Peak: ${format(Math.max(...values))}`), h("b.numeric", {}, value === null ? "–" : format(value))];
+      return [
+        h("span.remark", {}, label),
+        sparkline(values, index, `Peak: ${format(Math.max(...values))}`),
+        h("b.numeric", {}, value === null ? "–" : format(value)),
+      ];
     }),
     h("label.remark", { for: "cursor" }, "Look back"),
     h("input", { id: "cursor", type: "range", max: last, value: index, "aria-valuetext": when, oninput }),
     h("b.numeric", {}, when),
-    row(faint(moment(points[0].time)), faint(moment(points[last].time))));
+    row(faint(moment(points[0].time)), faint(moment(points[last].time))),
+  );
 }
 
 /** @param {number[]} values @param {number} index @param {string} title */
@@ -55,9 +78,12 @@ function sparkline(values, index, title) {
   const peak = Math.max(...values) || 1;
   const last = values.length - 1;
   const points = values.map((value, x) => `${x},${(100 - (90 * value) / peak).toFixed(1)}`).join(" ");
-  return h("svg", { viewBox: `0 0 ${last} 100`, preserveAspectRatio: "none", role: "img" },
+  return h(
+    "svg",
+    { viewBox: `0 0 ${last} 100`, preserveAspectRatio: "none", role: "img" },
     h("title", {}, title),
     h("polygon", { points: `0,100 ${points} ${last},100` }),
     h("polyline", { points }),
-    index < last && h("line", { x1: index, x2: index, y2: 100 }));
+    index < last && h("line", { x1: index, x2: index, y2: 100 }),
+  );
 }

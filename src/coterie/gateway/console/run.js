@@ -7,7 +7,19 @@ import { live } from "./live.js";
 import { param, setParams } from "./route.js";
 import { about, cli } from "./session.js";
 import { waterfall } from "./waterfall.js";
-import { badge, button, facts, faint, footer, jsonBlock, loaded, padded, panel, prose, remark } from "./widgets.js";
+import {
+  badge,
+  button,
+  facts,
+  faint,
+  footer,
+  jsonBlock,
+  loaded,
+  padded,
+  panel,
+  prose,
+  remark,
+} from "./widgets.js";
 
 /** @import { RunDetail, Status } from "coterie-api" */
 
@@ -16,7 +28,13 @@ const ICONS = { parked: "need", running: "dot", due: "wait", failed: "fail", can
 export const STATUSES = /** @type {Status[]} */ (Object.keys(ICONS));
 /** @type {Record<string, import("./waterfall.js").Look>} */
 const LOOKS = { failed: "failed", undone: "outside", waited: "waiting", waits: "waiting" };
-const LEGEND = { work: "step", outside: "undo", failed: "failed", waiting: "waiting", parked: "waiting for you" };
+const LEGEND = {
+  work: "step",
+  outside: "undo",
+  failed: "failed",
+  waiting: "waiting",
+  parked: "waiting for you",
+};
 const MAX_STEPS = 200;
 
 /** @param {Status} status */
@@ -25,25 +43,46 @@ export const runBadge = (status) => badge(ICONS[status], capitalize(status));
 /** @param {string} path */
 export function runPanel(path) {
   const answer = live("show_run", { run: path });
-  return panel(path, { columns: 6, detail: true, note: answer.data && runBadge(answer.data.status) },
+  return panel(
+    path,
+    { columns: 6, detail: true, note: answer.data && runBadge(answer.data.status) },
     loaded(answer, (run) => [
-      padded(h("p", {}, prose(run.story === run.note ? capitalize(run.story) : `This run ${run.story}`)), run.problem && remark(prose(run.problem)), choices(run)),
+      padded(
+        h("p", {}, prose(run.story === run.note ? capitalize(run.story) : `This run ${run.story}`)),
+        run.problem && remark(prose(run.problem)),
+        choices(run),
+      ),
       run.steps.length > 0 && timeline(run),
-      padded(facts({
-        Started: moment(run.started),
-        Ended: run.ended && moment(run.ended),
-        Node: run.node,
-        ...run.attributes,
-        ...Object.fromEntries(run.steps.slice(-MAX_STEPS).map((step) => [`Step ${step.number} failed`, step.error]).filter(([, error]) => error)),
-      }), param("values") && values(run)),
+      padded(
+        facts({
+          Started: moment(run.started),
+          Ended: run.ended && moment(run.ended),
+          Node: run.node,
+          ...run.attributes,
+          ...Object.fromEntries(
+            run.steps
+              .slice(-MAX_STEPS)
+              .map((step) => [`Step ${step.number} failed`, step.error])
+              .filter(([, error]) => error),
+          ),
+        }),
+        param("values") && values(run),
+      ),
     ]),
-    footer(cli("workflows show", path), about().may_act && !param("values") && button("Show arguments and result", () => setParams({ values: "shown" }))));
+    footer(
+      cli("workflows show", path),
+      about().may_act &&
+        !param("values") &&
+        button("Show arguments and result", () => setParams({ values: "shown" })),
+    ),
+  );
 }
 
 /** @param {RunDetail} run */
 function values({ run, status }) {
-  return loaded(live("run_values", { run }, { version: status }), (found) =>
-    facts({ Arguments: jsonBlock(found.arguments), Result: status === "done" && jsonBlock(found.result) }));
+  return loaded(live("run_values", { run }, { everyS: 5 }), (found) =>
+    facts({ Arguments: jsonBlock(found.arguments), Result: status === "done" && jsonBlock(found.result) }),
+  );
 }
 
 /** @param {RunDetail} run */
@@ -52,14 +91,28 @@ function choices({ run, status, steps, choices: advised }) {
   const offers = advised.map(({ action, effect, signal }) => {
     const options = { effect: `${capitalize(effect)}.`, primary: action === "resume" };
     if (action === "signal") {
-      return offer("Signal", "signal_runs", { paths, name: signal, value: "null" }, { ...options, fields: { value: "Value, as JSON" } });
+      return offer(
+        "Signal",
+        "signal_runs",
+        { paths, name: signal, value: "null" },
+        { ...options, fields: { value: "Value, as JSON" } },
+      );
     }
     const verb = /** @type {"resume" | "retry" | "cancel" | "terminate"} */ (action);
     return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, { paths }, options);
   });
-  if (status === "running" || status === "due") return [offers, offer("Cancel run", "cancel_runs", { paths })];
+  if (status === "running" || status === "due")
+    return [offers, offer("Cancel run", "cancel_runs", { paths })];
   const from_step = steps.findLast((step) => step.began && step.state !== "undone")?.number ?? "1";
-  return [offers, offer("Fork", "fork_runs", { paths, from_step }, { fields: { from_step: "From step: its number or name" } })];
+  return [
+    offers,
+    offer(
+      "Fork",
+      "fork_runs",
+      { paths, from_step },
+      { fields: { from_step: "From step: its number or name" } },
+    ),
+  ];
 }
 
 /** @param {RunDetail} run */
@@ -78,5 +131,8 @@ function timeline({ steps, status, started }) {
       look: stuck ? "parked" : (LOOKS[state] ?? "work"),
     };
   });
-  return [shown.length < steps.length && remark(`The last ${shown.length} of ${steps.length} steps.`), waterfall(["Step", "State"], bars, LEGEND)];
+  return [
+    shown.length < steps.length && remark(`The last ${shown.length} of ${steps.length} steps.`),
+    waterfall(["Step", "State"], bars, LEGEND),
+  ];
 }

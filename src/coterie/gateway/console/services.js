@@ -13,18 +13,27 @@ export function services() {
   const top = live("top", { window_s: 60 });
   const breakers = live("breakers", {});
   return loaded(live("methods", {}, { everyS: 60 }), (methods) => {
-    if (!methods.length) return headline("This app has no services.", prose("Declare one with `@app.service`."));
+    if (!methods.length)
+      return headline("This app has no services.", prose("Declare one with `@app.service`."));
     const chosen = methods.find(({ method }) => method === param("method")) ?? methods[0];
-    const rows = methods.map(({ method }) => ({ method, red: top.data?.methods.find(({ name }) => name === method)?.red }));
+    const rows = methods.map(({ method }) => ({
+      method,
+      red: top.data?.methods.find(({ name }) => name === method)?.red,
+    }));
     return [
       loaded(top, (data) => story(data, breakers.data)),
-      panel("Methods", { columns: 7, note: "last minute" }, table(rows, { key: ({ method }) => method, current: chosen.method }, [
-        ["Method", ({ method }) => pick({ method }, method), "wrap"],
-        ["Calls/s", ({ red }) => number(red?.per_s ?? 0), "numeric"],
-        ["Failed", ({ red }) => (red?.per_s ? percent(red.errors_per_s, red.per_s) : "–"), "numeric"],
-        ["Median", ({ red }) => duration(red?.p50_s), "numeric wide"],
-        ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
-      ]), footer(cli("top"))),
+      panel(
+        "Methods",
+        { columns: 7, note: "last minute" },
+        table(rows, { key: ({ method }) => method, current: chosen.method }, [
+          ["Method", ({ method }) => pick({ method }, method), "wrap"],
+          ["Calls/s", ({ red }) => number(red?.per_s ?? 0), "numeric"],
+          ["Failed", ({ red }) => (red?.per_s ? percent(red.errors_per_s, red.per_s) : "–"), "numeric"],
+          ["Median", ({ red }) => duration(red?.p50_s), "numeric wide"],
+          ["p99", ({ red }) => duration(red?.p99_s), "numeric"],
+        ]),
+        footer(cli("top")),
+      ),
       callPanel(chosen),
       policyPanel(chosen.method),
       panel("Circuit breakers", { columns: 5 }, loaded(breakers, breakerTable)),
@@ -38,32 +47,50 @@ const tripped = (found) => found?.breakers.filter(({ state }) => state !== "clos
 /** @param {Top} top @param {Breakers} [breakers] */
 function story({ methods }, breakers) {
   const failing = methods.filter(({ red }) => red.errors_per_s).map(({ name }) => name);
-  const [slowest] = methods.filter(({ red }) => red.p99_s).sort((a, b) => Number(b.red.p99_s) - Number(a.red.p99_s));
+  const [slowest] = methods
+    .filter(({ red }) => red.p99_s)
+    .sort((a, b) => Number(b.red.p99_s) - Number(a.red.p99_s));
   const open = tripped(breakers).length;
-  return headline(failing.length ? `Calls to ${list(failing)} failed in the last minute.` : "No call failed in the last minute.",
-    slowest && `${slowest.name} is the slowest: 99% of its calls finish within ${duration(slowest.red.p99_s)}. `,
-    open > 0 && `${count(open, "circuit breaker is", "circuit breakers are")} holding calls back.`);
+  return headline(
+    failing.length
+      ? `Calls to ${list(failing)} failed in the last minute.`
+      : "No call failed in the last minute.",
+    slowest &&
+      `${slowest.name} is the slowest: 99% of its calls finish within ${duration(slowest.red.p99_s)}. `,
+    open > 0 && `${count(open, "circuit breaker is", "circuit breakers are")} holding calls back.`,
+  );
 }
 
 /** @param {Breakers} found */
 function breakerTable(found) {
   const empty = "All breakers are closed, so calls go to every node.";
-  return [table(tripped(found), { key: ({ node, method, peer }) => `${node} ${method} ${peer}`, empty }, [
-    ["Method", ({ method }) => method, "wrap"],
-    ["From", ({ node }) => node],
-    ["To", ({ peer }) => peer],
-    ["State", ({ state }) => badge("pause", capitalize(state.replace("_", " ")))],
-  ]), missingNodes(found.silent)];
+  return [
+    table(tripped(found), { key: ({ node, method, peer }) => `${node} ${method} ${peer}`, empty }, [
+      ["Method", ({ method }) => method, "wrap"],
+      ["From", ({ node }) => node],
+      ["To", ({ peer }) => peer],
+      ["State", ({ state }) => badge("pause", capitalize(state.replace("_", " ")))],
+    ]),
+    missingNodes(found.silent),
+  ];
 }
 
 /** @param {string} name */
 function policyPanel(name) {
-  return panel(`Policy of ${name}`, { columns: 7 },
+  return panel(
+    `Policy of ${name}`,
+    { columns: 7 },
     loaded(live("policies", {}, { everyS: 10 }), (all) =>
-      table(all.find(({ method }) => method === name)?.values ?? [], { key: (each) => each.name, empty: "No policy applies." }, [
-        ["Setting", (each) => each.name],
-        ["Value", (each) => String(each.value), "wrap"],
-        ["Source", (each) => each.source, "wrap wide"],
-      ])),
-    footer(cli("policies", name)));
+      table(
+        all.find(({ method }) => method === name)?.values ?? [],
+        { key: (each) => each.name, empty: "No policy applies." },
+        [
+          ["Setting", (each) => each.name],
+          ["Value", (each) => String(each.value), "wrap"],
+          ["Source", (each) => each.source, "wrap wide"],
+        ],
+      ),
+    ),
+    footer(cli("policies", name)),
+  );
 }

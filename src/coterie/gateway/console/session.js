@@ -27,11 +27,26 @@ export function loginPage(error) {
     credentials.token = event.target.token.value.trim();
     refresh();
   }
-  return h("main.login", {},
+  return h(
+    "main.login",
+    {},
     h("h1", {}, error.status === 401 ? "Log in to see the console." : "You may not use this console."),
-    remark("If this node has logins, use its ", link("../login", "login page"), prose(", or the link that `coterie login` prints.")),
-    h("form", { onsubmit },
-      h("label", {}, "Token or API key", h("input", { name: "token", type: "password", required: true, pattern: "[ -~]+" })),
-      row(h("button.primary", {}, "Log in"))),
-    (credentials.token || error.status !== 401) && problem(error));
+    remark(
+      "If this node has logins, use its ",
+      link("../login", "login page"),
+      prose(", or the link that `coterie login` prints."),
+    ),
+    h(
+      "form",
+      { onsubmit },
+      h(
+        "label",
+        {},
+        "Token or API key",
+        h("input", { name: "token", type: "password", required: true, pattern: "[ -~]+" }),
+      ),
+      row(h("button.primary", {}, "Log in")),
+    ),
+    (credentials.token || error.status !== 401) && problem(error),
+  );
 }

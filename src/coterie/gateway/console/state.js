@@ -2,10 +2,24 @@
 
 import { actionButton } from "./actions.js";
 import { count, duration, list } from "./format.js";
-import { live, refresh } from "./live.js";
+import { live } from "./live.js";
 import { param, setParams } from "./route.js";
 import { about, cli } from "./session.js";
-import { button, code, faint, filter, footer, headline, loaded, padded, panel, pick, prose, remark, table } from "./widgets.js";
+import {
+  button,
+  code,
+  faint,
+  filter,
+  footer,
+  headline,
+  loaded,
+  padded,
+  panel,
+  pick,
+  prose,
+  remark,
+  table,
+} from "./widgets.js";
 
 /** @import { Locks, MapSummary } from "coterie-api" */
 
@@ -18,12 +32,32 @@ export function state() {
   const empty = prose("This app has no maps. Declare one with `app.map`.");
   return [
     loaded(live("locks", {}, { holdWhile: "tbody:hover" }), (found) => [story(found), lockPanel(found)]),
-    panel("Maps", { columns: 5 }, loaded(maps, (all) => table(all, { key: ({ name }) => name, current: chosen?.name, empty }, [
-      ["Map", ({ name }) => pick({ map: name, prefix: "", after: "" }, name), "wrap"],
-      ["Values", (map) => [code(map.type), faint(map.encrypted && ", encrypted", map.per_tenant && ", per tenant")], "wrap"],
-    ]))),
-    panel(chosen ? `Entries of ${chosen.name}` : "Entries", { columns: 7, detail: true },
-      !about().may_act ? remark("Only operators may read entries.") : chosen ? entries(chosen) : remark("Pick a map to see its entries.")),
+    panel(
+      "Maps",
+      { columns: 5 },
+      loaded(maps, (all) =>
+        table(all, { key: ({ name }) => name, current: chosen?.name, empty }, [
+          ["Map", ({ name }) => pick({ map: name, prefix: "", after: "" }, name), "wrap"],
+          [
+            "Values",
+            (map) => [
+              code(map.type),
+              faint(map.encrypted && ", encrypted", map.per_tenant && ", per tenant"),
+            ],
+            "wrap",
+          ],
+        ]),
+      ),
+    ),
+    panel(
+      chosen ? `Entries of ${chosen.name}` : "Entries",
+      { columns: 7, detail: true },
+      !about().may_act
+        ? remark("Only operators may read entries.")
+        : chosen
+          ? entries(chosen)
+          : remark("Pick a map to see its entries."),
+    ),
   ];
 }
 
@@ -32,27 +66,44 @@ const age = (lock) => Math.max(0, ...lock.holders.map((holder) => holder.age_s ?
 
 /** @param {Locks} found */
 function story({ locks, deadlocks }) {
-  if (deadlocks.length) return headline("Tasks are deadlocked. Release one of their locks.", deadlocks.join(" "));
+  if (deadlocks.length)
+    return headline("Tasks are deadlocked. Release one of their locks.", deadlocks.join(" "));
   const held = locks.filter((lock) => lock.kind !== "election").sort((a, b) => age(b) - age(a));
   if (!held.length) return headline("No lock is held.");
-  return headline(`${count(held.length, "lock is", "locks are")} held, and there is no deadlock.`,
-    `The oldest is ${held[0].name}, held for ${duration(age(held[0]))}.`);
+  return headline(
+    `${count(held.length, "lock is", "locks are")} held, and there is no deadlock.`,
+    `The oldest is ${held[0].name}, held for ${duration(age(held[0]))}.`,
+  );
 }
 
 /** @param {Locks} found */
 function lockPanel({ locks }) {
   const oldest = locks.toSorted((a, b) => age(b) - age(a)).slice(0, MAX_LOCKS);
-  return panel("Locks and leaders", { note: locks.length > MAX_LOCKS && `the oldest ${MAX_LOCKS}` },
-    table(oldest, { key: ({ kind, name }) => `${kind} ${name}`, empty: "No node holds a lock or is a leader." }, [
-      ["Name", ({ name }) => name, "wrap"],
-      ["Kind", ({ kind }) => (kind === "election" ? "leader" : kind), "wide"],
-      ["Holder", ({ holders }) => list(holders.map(({ node }) => node))],
-      ["Held for", (lock) => duration(age(lock)), "numeric"],
-      ["Waiting", ({ waiters }) => waiters.length, "numeric wide"],
-      ["Token", ({ holders }) => holders[0]?.token, "numeric wide"],
-      // The token keeps a late click from taking the lock from its next holder.
-      ["Actions", ({ name, kind, holders }) => holders.length > 0 && actionButton("Release", "release_lock", { name, kind, token: holders[0].token }), "controls"],
-    ]), footer(cli("locks")));
+  return panel(
+    "Locks and leaders",
+    { note: locks.length > MAX_LOCKS && `the oldest ${MAX_LOCKS}` },
+    table(
+      oldest,
+      { key: ({ kind, name }) => `${kind} ${name}`, empty: "No node holds a lock or is a leader." },
+      [
+        ["Name", ({ name }) => name, "wrap"],
+        ["Kind", ({ kind }) => (kind === "election" ? "leader" : kind), "wide"],
+        ["Holder", ({ holders }) => list(holders.map(({ node }) => node))],
+        ["Held for", (lock) => duration(age(lock)), "numeric"],
+        ["Waiting", ({ waiters }) => waiters.length, "numeric wide"],
+        ["Token", ({ holders }) => holders[0]?.token, "numeric wide"],
+        // The token keeps a late click from taking the lock from its next holder.
+        [
+          "Actions",
+          ({ name, kind, holders }) =>
+            holders.length > 0 &&
+            actionButton("Release", "release_lock", { name, kind, token: holders[0].token }),
+          "controls",
+        ],
+      ],
+    ),
+    footer(cli("locks")),
+  );
 }
 
 /** @param {MapSummary} map */
@@ -61,22 +112,43 @@ function entries({ name, per_tenant }) {
   const fields = { value: "Value, as JSON" };
   const range = { prefix: param("prefix"), after: param("after") || undefined, limit: PAGE };
   return [
-    padded(per_tenant && filter("tenant", "Tenant", { after: "" }), filter("prefix", "Key starts with", { after: "" })),
-    map.tenant !== "" && loaded(live("scan_map", { ...map, ...range }, { version: 0 }), ({ entries, more }) => [
-      table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
-        ["Key", ({ key }) => key, "wrap"],
-        ["Value", ({ value }) => (value === null ? faint("encrypted") : code(value.length > 200 ? `${value.slice(0, 200)}…` : value)), "wrap"],
-        ["Version", ({ version }) => version, "numeric wide"],
-        ["Actions", ({ key, value, version: expect }) => [
-          actionButton("Edit", "put_entry", { ...map, key, value: value ?? "", expect }, { fields }),
-          actionButton("Delete", "delete_entry", { ...map, key, expect }),
-        ], "controls"],
+    padded(
+      per_tenant && filter("tenant", "Tenant", { after: "" }),
+      filter("prefix", "Key starts with", { after: "" }),
+    ),
+    map.tenant !== "" &&
+      loaded(live("scan_map", { ...map, ...range }, { everyS: 5, holdWhile: "tbody:hover" }), ({ entries, more }) => [
+        table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
+          ["Key", ({ key }) => key, "wrap"],
+          [
+            "Value",
+            ({ value }) =>
+              value === null
+                ? faint("encrypted")
+                : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
+            "wrap",
+          ],
+          ["Version", ({ version }) => version, "numeric wide"],
+          [
+            "Actions",
+            ({ key, value, version: expect }) => [
+              actionButton("Edit", "put_entry", { ...map, key, value: value ?? "", expect }, { fields }),
+              actionButton("Delete", "delete_entry", { ...map, key, expect }),
+            ],
+            "controls",
+          ],
+        ]),
+        footer(
+          actionButton(
+            "Add entry",
+            "put_entry",
+            { ...map, key: "", value: "", expect: 0 },
+            { fields: { key: "Key", ...fields } },
+          ),
+          
+          range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),
+          more && button("Next page", () => setParams({ after: entries.at(-1)?.key })),
+        ),
       ]),
-      footer(
-        actionButton("Add entry", "put_entry", { ...map, key: "", value: "", expect: 0 }, { fields: { key: "Key", ...fields } }),
-        button("Reload", refresh),
-        range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),
-        more && button("Next page", () => setParams({ after: entries.at(-1)?.key }))),
-    ]),
   ];
 }

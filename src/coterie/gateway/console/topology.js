@@ -23,32 +23,68 @@ export function topology(nodes, links, chosen) {
   const width = phone.matches ? (cards ? 400 : 480) : 680;
   const height = cards ? 380 : 480;
   const cardWidth = phone.matches ? 140 : 184;
-  const placed = cards ? stretch(ring(nodes, 1, 0), width - cardWidth - 40, height - CARD_HEIGHT - 48) : ring(nodes, 164, 1);
+  const placed = cards
+    ? stretch(ring(nodes, 1, 0), width - cardWidth - 40, height - CARD_HEIGHT - 48)
+    : ring(nodes, 164, 1);
   const hub = { x: 0, y: nodes.length < 3 ? -120 : cards && nodes.length % 2 ? 24 : 0 };
   const byName = new Map(placed.map(({ name, x, y }) => [name, { x, y }])).set(CLIENTS, hub);
-  const relevant = links.filter(({ from, to }) => from !== to && (!chosen || chosen === from || chosen === to));
+  const relevant = links.filter(
+    ({ from, to }) => from !== to && (!chosen || chosen === from || chosen === to),
+  );
   const shown = relevant.sort((a, b) => +b.cut - +a.cut || b.perS - a.perS).slice(0, MAX_LINKS);
   const busiest = Math.max(1, ...shown.map((link) => link.perS));
   const zones = [...Map.groupBy(placed, (node) => node.zone)].filter(([zone]) => zone);
   const viewBox = `${-width / 2} ${-height / 2} ${width} ${height}`;
   return [
-    h("svg.topology", { viewBox, role: "group", "aria-label": count(nodes.length, "node") },
-      !cards && zones.map(([, members]) => h("polyline.zone", { points: members.map(({ x, y }) => `${x},${y}`).join(" ") })),
+    h(
+      "svg.topology",
+      { viewBox, role: "group", "aria-label": count(nodes.length, "node") },
+      !cards &&
+        zones.map(([, members]) =>
+          h("polyline.zone", { points: members.map(({ x, y }) => `${x},${y}`).join(" ") }),
+        ),
       shown.map((link) => {
         const [from, to] = [byName.get(link.from), byName.get(link.to)];
-        return from && to && curve(link, from, to, { cards, busiest, labelled: cards && link.from !== CLIENTS && (!!chosen || shown.length <= 9) });
+        return (
+          from &&
+          to &&
+          curve(link, from, to, {
+            cards,
+            busiest,
+            labelled: cards && link.from !== CLIENTS && (!!chosen || shown.length <= 9),
+          })
+        );
       }),
       !cards && zones.map(([zone, members]) => zoneLabel(zone, members[members.length >> 1])),
-      shown.some((link) => link.from === CLIENTS) && h("g.hub", {}, h("title", {}, "Calls from clients, and from a node's own code"),
-h("circle", { cx: hub.x, cy: hub.y, r: 28 }), h("text", { x: hub.x, y: hub.y + 4 }, "callers")),
-placed.map((node) => { const current = node.name === chosen;
-        const props = { key: node.name, href: here({ node: current ? "" : node.name }), "aria-current": current || null };
-        return h("a.node", { ...props, class: !node.healthy && "down" },
+      shown.some((link) => link.from === CLIENTS) &&
+        h(
+          "g.hub",
+          {},
+          h("title", {}, "Calls from clients, and from a node's own code"),
+          h("circle", { cx: hub.x, cy: hub.y, r: 28 }),
+          h("text", { x: hub.x, y: hub.y + 4 }, "callers"),
+        ),
+      placed.map((node) => {
+        const current = node.name === chosen;
+        const props = {
+          key: node.name,
+          href: here({ node: current ? "" : node.name }),
+          "aria-current": current || null,
+        };
+        return h(
+          "a.node",
+          { ...props, class: !node.healthy && "down" },
           h("title", {}, [node.name, ...node.lines].join(", ")),
-          cards ? card(node, cardWidth) : dot(node, nodes.length <= MAX_LABELS || current || !node.healthy));
-      })),
+          cards ? card(node, cardWidth) : dot(node, nodes.length <= MAX_LABELS || current || !node.healthy),
+        );
+      }),
+    ),
     shown.length < relevant.length &&
-      h("p.remark", {}, `The busiest ${shown.length} of ${number(relevant.length)} links. Pick a node to see its own.`),
+      h(
+        "p.remark",
+        {},
+        `The busiest ${shown.length} of ${number(relevant.length)} links. Pick a node to see its own.`,
+      ),
   ];
 }
 
@@ -85,32 +121,50 @@ function curve(link, from, to, { cards, busiest, labelled }) {
   const bend = link.from === CLIENTS ? 0 : 36 / Math.hypot(dx, dy);
   const [x, y] = cards ? [midX - dy * bend, midY + dx * bend] : [midX * 0.3, midY * 0.3];
   const d = `M${from.x} ${from.y}Q${x} ${y} ${to.x} ${to.y}`;
-  const text = link.cut ? "no answer" : `${number(link.perS)}/s${link.latencyS ? `, ${duration(link.latencyS)}` : ""}`;
-  return h("g.link", { key: `${link.from} ${link.to}`, class: link.cut && "cut" },
+  const text = link.cut
+    ? "no answer"
+    : `${number(link.perS)}/s${link.latencyS ? `, ${duration(link.latencyS)}` : ""}`;
+  return h(
+    "g.link",
+    { key: `${link.from} ${link.to}`, class: link.cut && "cut" },
     h("title", {}, `${link.from} to ${link.to}: ${text}`),
     h("path", { d, "stroke-width": 1 + ((cards ? 3 : 1) * link.perS) / busiest }),
     cards && !link.cut && h("path.flow", { d }),
-    labelled && h("text", { x: (midX + x) / 2, y: (midY + y) / 2 + 4 }, text));
+    labelled && h("text", { x: (midX + x) / 2, y: (midY + y) / 2 + 4 }, text),
+  );
 }
 
 /** @param {Placed} node @param {number} width */
 function card(node, width) {
   const letters = Math.floor(width / 6.2);
-  return h("g", { transform: `translate(${node.x - width / 2} ${node.y - CARD_HEIGHT / 2})` },
+  return h(
+    "g",
+    { transform: `translate(${node.x - width / 2} ${node.y - CARD_HEIGHT / 2})` },
     node.zone && h("text.zone-name", { x: 2, y: -6 }, shorten(`zone ${node.zone}`, letters)),
     h("rect", { width, height: CARD_HEIGHT, rx: 6 }),
     h("text.name", { x: 10, y: 20 }, shorten(node.name, letters - 8)),
-    h("use.icon", { href: node.healthy ? "#icon-ok" : "#icon-pause", x: width - 24, y: 8, width: 14, height: 14 }),
-    node.lines.map((line, index) => h("text", { x: 10, y: 38 + 17 * index }, shorten(line, letters))));
+    h("use.icon", {
+      href: node.healthy ? "#icon-ok" : "#icon-pause",
+      x: width - 24,
+      y: 8,
+      width: 14,
+      height: 14,
+    }),
+    node.lines.map((line, index) => h("text", { x: 10, y: 38 + 17 * index }, shorten(line, letters))),
+  );
 }
 
 /** @param {Placed} node @param {boolean} labelled */
 function dot(node, labelled) {
   const left = node.angle > Math.PI;
   const degrees = (node.angle * 180) / Math.PI + (left ? 90 : -90);
-  return h("g", { transform: `translate(${node.x} ${node.y}) rotate(${degrees})` },
+  return h(
+    "g",
+    { transform: `translate(${node.x} ${node.y}) rotate(${degrees})` },
     h("circle", { r: node.healthy ? 5 : 7 }),
-    labelled && h("text", { x: left ? -14 : 14, y: 4, "text-anchor": left ? "end" : "start" }, shorten(node.name, 10)));
+    labelled &&
+      h("text", { x: left ? -14 : 14, y: 4, "text-anchor": left ? "end" : "start" }, shorten(node.name, 10)),
+  );
 }
 
 /** @param {string} zone @param {Placed} middle */

@@ -24,17 +24,30 @@ export function waterfall(headings, bars, legend) {
   const first = Math.min(...times);
   const length = Math.max(Math.max(...times) - first, 1e-6);
   const share = (/** @type {number} */ seconds) => `${(100 * seconds) / length}%`;
-  const ticks = times.length > 0 && [0, 1, 2, 3].map((n) => h("span", {}, n ? duration((length * n) / 4) : "0"));
+  const ticks =
+    times.length > 0 && [0, 1, 2, 3].map((n) => h("span", {}, n ? duration((length * n) / 4) : "0"));
   const rows = bars.map(({ key, label, note, depth, start, seconds, look, current }) => {
     const style = start !== null && { left: share(start - first), width: share(seconds ?? 0) };
-    return h("li", { key, "aria-current": current || null },
+    return h(
+      "li",
+      { key, "aria-current": current || null },
       h("span.label", { style: { paddingLeft: `${Math.min(depth, 10) * 12}px` } }, label),
       h("span.faint", {}, note),
-      h("span.track", {}, style && h("i.bar", { class: look, style, role: "img", "aria-label": legend[look] })),
-      h("span.numeric", {}, duration(seconds || null)));
+      h(
+        "span.track",
+        {},
+        style && h("i.bar", { class: look, style, role: "img", "aria-label": legend[look] }),
+      ),
+      h("span.numeric", {}, duration(seconds || null)),
+    );
   });
-  const axis = h("li.axis", { "aria-hidden": true },
-    headings.map((heading) => h("span", {}, heading)), h("span.track", {}, ticks), h("span.numeric", {}, "Took"));
+  const axis = h(
+    "li.axis",
+    { "aria-hidden": true },
+    headings.map((heading) => h("span", {}, heading)),
+    h("span.track", {}, ticks),
+    h("span.numeric", {}, "Took"),
+  );
   const used = Object.entries(legend).filter(([look]) => bars.some((bar) => bar.look === look));
   return [
     h("ol.waterfall", {}, axis, rows),

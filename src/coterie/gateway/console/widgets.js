@@ -47,7 +47,8 @@ export const code = (text) => h("code", {}, text);
 /** @param {string} text */
 export const block = (text) => h("pre", { tabindex: 0 }, text);
 /** The API sends the app's values as JSON text, or null if they are encrypted. @param {string | null} text */
-export const jsonBlock = (text) => (text === null ? remark("This value is encrypted.") : block(indentJson(text)));
+export const jsonBlock = (text) =>
+  text === null ? remark("This value is encrypted.") : block(indentJson(text));
 /** @param {string} href @param {Content} label */
 export const link = (href, label) => h("a", { href }, label);
 /** A link that opens a row's details. @param {Params} changes @param {Content} label */
@@ -65,7 +66,12 @@ export function prose(text) {
 
 /** @param {Error} error */
 export function problem(error) {
-  return h("p.problem", { role: "alert" }, badge("fail", ""), h("span", {}, prose(capitalize(error.message))));
+  return h(
+    "p.problem",
+    { role: "alert" },
+    badge("fail", ""),
+    h("span", {}, prose(capitalize(error.message))),
+  );
 }
 
 /**
@@ -99,7 +105,11 @@ export function command(text) {
 /** Labelled values. Empty ones are left out. @param {Record<string, Content>} values */
 export function facts(values) {
   const given = Object.entries(values).filter(([, value]) => value || value === 0);
-  return h("dl", {}, given.map(([key, value]) => [h("dt", { key }, key), h("dd", { key }, value)]));
+  return h(
+    "dl",
+    {},
+    given.map(([key, value]) => [h("dt", { key }, key), h("dd", { key }, value)]),
+  );
 }
 
 /** @param {(value: string) => void} handle @returns {(event: { target: HTMLInputElement }) => void} */
@@ -113,13 +123,22 @@ export function filter(name, label, reset = {}) {
 
 /** Buttons that choose the value of a parameter. @param {string} name @param {[string, Content][]} options */
 export function tabs(name, options) {
-  return h("div.tabs", {}, options.map(([key, label]) =>
-    button(label, () => setParams({ [name]: key }), { key, "aria-pressed": param(name) === key })));
+  return h(
+    "div.tabs",
+    {},
+    options.map(([key, label]) =>
+      button(label, () => setParams({ [name]: key }), { key, "aria-pressed": param(name) === key }),
+    ),
+  );
 }
 
 /** @param {number} part @param {number} whole */
 export function meter(part, whole) {
-  return h("span.meter", {}, h("i", { style: { width: `${whole && Math.min(100, (100 * part) / whole)}%` } }));
+  return h(
+    "span.meter",
+    {},
+    h("i", { style: { width: `${whole && Math.min(100, (100 * part) / whole)}%` } }),
+  );
 }
 
 /**
@@ -137,5 +156,9 @@ export function table(rows, { key, current, empty }, columns) {
     const cells = columns.map(([, cell, classes]) => h("td", { class: classes }, cell(each)));
     return h("tr", { key: key(each), "aria-current": key(each) === current || null }, cells);
   });
-  return h("div.scroll", { tabindex: 0 }, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
+  return h(
+    "div.scroll",
+    { tabindex: 0 },
+    h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)),
+  );
 }
