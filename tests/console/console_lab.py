@@ -54,7 +54,7 @@ class Shop:
 
     def call(self, method: str, node: str = "shop-1", **arguments: Any) -> Any:
         url = f"{self.url(node)}/Shop/{method}"
-        response = httpx.post(url, json=arguments, timeout=PATIENCE_S, verify=False).raise_for_status()
+        response = httpx.post(url, json=arguments, timeout=PATIENCE_S).raise_for_status()
         return response.json() if response.content else None
 
     def buy(self, order: str, sku: str = "tea", postcode: str = "10115", node: str = "shop-1") -> None:
@@ -67,7 +67,7 @@ class Shop:
 
 
 @contextmanager
-def running_shop(folder: Path, nodes: int, *options: str, **environment: str) -> Iterator[Shop]:
+def running_shop(folder: Path, nodes: int, *options: str) -> Iterator[Shop]:
     shutil.copy(Path(__file__).with_name("troubled_shop.py"), folder / "shop.py")
     command = [
         sys.executable,
@@ -80,7 +80,7 @@ def running_shop(folder: Path, nodes: int, *options: str, **environment: str) ->
         f"--nodes={nodes}",
         *options,
     ]
-    env = {**os.environ, "COTERIE_TRACE_SAMPLE": "1", **environment}
+    env = {**os.environ, "COTERIE_TRACE_SAMPLE": "1"}
     with (
         (folder / "events").open("w") as events,
         subprocess.Popen(command, cwd=folder, env=env, stdout=events) as up,

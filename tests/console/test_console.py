@@ -57,6 +57,12 @@ def row(within: Page | Locator, text: str) -> Locator:
     return within.get_by_role("row").filter(has_text=text)
 
 
+def visit(page: Page, view: str) -> None:
+    page.goto(f"{page.url.partition('#')[0]}#{view}")
+    expect(page).to_have_title(re.compile(view, re.IGNORECASE))
+    wait_loaded(page)
+
+
 def act(within: Locator, label: str, **fields: str) -> None:
     button(within, label).click()
     dialog = within.page.get_by_role("dialog")
@@ -84,7 +90,7 @@ def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
     act(run, "Resume", Reason="the mail server is back")
     expect(run.locator("header")).to_contain_text("Done")
     wait_until(lambda: shop.call("shipped", order="stuck"))
-    assert "the mail server is back" in shop.shell("coterie audit show shop.py --json")
+    assert "the mail server is back" in shop.shell("coterie audit shop.py --json")
     act(run, "Fork")
     page.goto("#workflows?search=stuck.")
     expect(row(page, "checkout/stuck.")).to_be_visible()
@@ -134,6 +140,14 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     expect(page.locator(".headline")).to_contain_text("3 of 3 nodes are serving")
     page.locator(".topology a", has_text="shop-3").click()
     expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
+
+
+def test_a_partition_shows_in_the_topology_until_it_is_healed(page: Page) -> None:
+    page.goto("#chaos")
+    act(row(panel(page, "Network"), "zone b"), "Partition", Seconds="300")
+    expect(page.locator(".topology .down", has_text="shop-2")).to_be_visible()
+    act(panel(page, "Faults"), "Heal all")
+    expect(page.locator(".topology .down")).to_have_count(0)
 
 
 def test_a_call_keeps_every_digit_and_its_command_does_the_same(page: Page, shop: Shop) -> None:
@@ -261,8 +275,7 @@ def test_every_view_is_accessible_and_fits_the_screen(
     expect(page.get_by_role("listitem").filter(has_text="dead letter")).to_be_visible()
     page.evaluate(AXE.read_text())
     for view in VIEWS:
-        page.goto(f"#{view}")
-        expect(page.locator("nav [aria-current]")).to_have_attribute("href", f"#{view}")
+        visit(page, view)
         if view not in {"config", "chaos"}:
             page.locator(".pick").first.click()
         check()
@@ -293,14 +306,21 @@ def test_bad_links_are_explained(page: Page) -> None:
     expect(page.get_by_role("alert")).to_contain_text("none")
 
 
-def test_logging_in_and_losing_the_node(page: Page, tmp_path: Path) -> None:
-    token = "a-token-that-is-long-enough-for-a-node"
-    with running_shop(tmp_path, 1, COTERIE_HTTP_TOKEN=token) as shop:
+def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
+    page: Page, tmp_path: Path
+) -> None:
+    (tmp_path / "coterie.toml").write_text("[gateway]\nlogin = true\n")
+    with running_shop(tmp_path, 1) as shop:
         page.goto(f"{shop.url()}/console#topics")
         page.get_by_label("Token").press_sequentially("wrong\n")
-        expect(page.get_by_role("alert")).to_contain_text("token is not")
-        page.get_by_label("Token").fill(token)
-        button(page, "Log in").click()
+        expect(page.get_by_role("alert")).to_be_visible()
+        page.goto(shop.shell("coterie login shop.py ada --role coterie-observer").strip())
+        button(page, "Log in with this link").click()
+        page.get_by_role("link", name="console").first.click()
+        expect(page.locator("nav")).to_contain_text("Read-only access")
+        for view in (*VIEWS, "topics"):
+            visit(page, view)
+            expect(page.locator("[data-action], [role=alert]")).to_have_count(0)
         expect(page.locator("h1")).to_contain_text("No dead letters")
         expect(page.get_by_role("link", name="Chaos")).to_have_count(0)
         pid = shop.starts("shop-1")[-1]["pid"]

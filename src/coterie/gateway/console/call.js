@@ -127,7 +127,7 @@ function input({ path, schema, required, parts }) {
           ...props,
           onkeydown,
           autocapitalize: "off",
-          placeholder: JSON.stringify(schema.default),
+          placeholder: isText(schema) ? schema.default : JSON.stringify(schema.default),
         }),
   );
 }

@@ -4,7 +4,7 @@ import { actionButton } from "./actions.js";
 import { diagnosis, findingList } from "./findings.js";
 import { capitalize, duration, list, moment } from "./format.js";
 import { live } from "./live.js";
-import { nodeBadge } from "./overview.js";
+import { nodeBadge, topologyPanel, withNodes } from "./nodes.js";
 import { ratesPanel } from "./rates.js";
 import { about } from "./session.js";
 import { badge, faint, headline, loaded, panel, prose, table } from "./widgets.js";
@@ -27,19 +27,17 @@ export function chaos() {
       "Break something, and watch the cluster heal.",
       "This is for development only. Every fault ends by itself.",
     ),
-    loaded(live("nodes", {}, { everyS: 1 }), (nodes) => [nodePanel(nodes), networkPanel(nodes)]),
-    panel(
-      "Faults",
-      { columns: 7, note: active && actionButton("Heal all", "heal", {}) },
-      loaded(faults, faultTable),
-    ),
+    withNodes((nodes) => [nodePanel(nodes, faults.data ?? []), networkPanel(nodes)]),
+    topologyPanel(),
     ratesPanel(),
+    panel("Faults", { note: active && actionButton("Heal all", "heal", {}) }, loaded(faults, faultTable)),
+
     findingList(diagnosis().data?.findings.filter(({ area }) => area === "nodes") ?? []),
   ];
 }
 
-/** @param {NodeSummary[]} nodes */
-function nodePanel(nodes) {
+/** @param {NodeSummary[]} nodes @param {Fault[]} faults */
+function nodePanel(nodes, faults) {
   return panel(
     "Nodes",
     { columns: 7 },
@@ -50,7 +48,9 @@ function nodePanel(nodes) {
       [
         "Actions",
         ({ name: node }) => [
-          actionButton("Pause", "pause_node", { node, for_s: FOR_S }, { fields }),
+          faults.some((fault) => fault.active && fault.kind === "pause" && fault.nodes.includes(node))
+            ? actionButton("Wake", "heal", { node })
+            : actionButton("Pause", "pause_node", { node, for_s: FOR_S }, { fields }),
           actionButton("Kill", "kill_node", { node }),
         ],
         "controls",

@@ -76,7 +76,6 @@ function historyPanel({ name, versions }) {
       actionButton("Change", "set_config", edit, {
         fields: { value: "Value, as JSON", note: "Note, for the history" },
       }),
-      
     ),
   );
 }

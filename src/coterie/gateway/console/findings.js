@@ -18,7 +18,7 @@ const AREAS = {
   state: ["state", "See the maps"],
   jobs: ["jobs", "See the job", "job"],
   services: ["services", "See the methods"],
-  errors: ["errors", "See the errors"],
+  errors: ["errors", "See the error", "id"],
 };
 
 /** Other views need it only for the numbers in the menu. */
@@ -50,6 +50,8 @@ function item(finding) {
   const { check, subjects, summary, consequence } = finding;
   const [view, label, parameter] = AREAS[finding.area] ?? [];
   const urgent = needsYou(finding);
+  // A summary may end in a long error message, so only its first clause is the heading.
+  const [, title, cause] = /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary) ?? [];
   const parked = check === "parked_workflows";
   const target = { status: parked ? "parked" : "", ...(parameter && { [parameter]: subjects[0] }) };
   return h(
@@ -59,12 +61,19 @@ function item(finding) {
     h(
       "div.stack",
       {},
-      h("h2", {}, prose(summary)),
+      h("h2", {}, prose(title), "."),
+      cause && h("p", {}, prose(cause.replace(/^the /, "The "))),
       remark(prose(consequence)),
       finding.command && command(finding.command.replace("TARGET", () => quote(about().target))),
     ),
     row(
-      parked && actionButton("Resume", "resume_runs", { paths: subjects }, { primary: true }),
+      parked &&
+        actionButton(
+          subjects.length > 1 ? `Resume ${subjects.length}` : "Resume",
+          "resume_runs",
+          { paths: subjects },
+          { primary: true },
+        ),
       view && h("a.button", { href: address(view, target) }, label),
     ),
   );

@@ -53,14 +53,19 @@ class Query {
     const began = performance.now();
     const answer = await request(this.name, this.args, signal).then(
       (data) => ({ data }),
-      (error) => ({ data: [400, 401, 403, 404, 422].includes(error.status) ? undefined : this.answer.data, error }),
+      (error) => ({
+        data: [400, 401, 403, 404, 422].includes(error.status) ? undefined : this.answer.data,
+        error,
+      }),
     );
     if (signal.aborted) return;
     this.answer = answer;
     dispatchEvent(new Event("answer"));
     if (this.options.once && !this.answer.error) return;
     // A cluster that answers slowly is asked less often. A refusal is audited, so it is not repeated at once.
-    const pauseMs = [401, 403].includes(this.answer.error?.status ?? 0) ? Infinity : 4 * (performance.now() - began);
+    const pauseMs = [401, 403].includes(this.answer.error?.status ?? 0)
+      ? Infinity
+      : 4 * (performance.now() - began);
     this.#poll(Math.max(1000 * (this.options.everyS ?? 2), Math.min(pauseMs, MAX_PAUSE_MS)));
   }
 
@@ -89,7 +94,7 @@ export function live(name, args, options = {}) {
     const similar = options.smooth && [...previous.values()].find((each) => each.name === name);
     if (similar) query.answer = similar.answer;
     query.start(similar ? TYPING_MS : 0);
-  } 
+  }
   query.options = options;
   queries.set(key, query);
   return query.answer;

@@ -5,7 +5,7 @@ import { find, h, patch, redraw } from "./dom.js";
 import { diagnosis, needsYou, viewOf } from "./findings.js";
 import { moment } from "./format.js";
 import { isDark, onKey, openHelp, openPalette, toggleFreeze, toggleTheme } from "./keys.js";
-import { live, trackQueries, updates } from "./live.js";
+import { live, refresh, trackQueries, updates } from "./live.js";
 import { address, currentView } from "./route.js";
 import { about, loginPage } from "./session.js";
 import { phone } from "./topology.js";
@@ -76,7 +76,7 @@ function navigation(urgent) {
     const n = urgent.filter((view) => name === "overview" || view === name).length;
     return h(
       "a",
-      { href: address(name), "aria-current": name === currentView() && "page" },
+      { href: address(name), "aria-current": name === currentView() ? "page" : null },
       title,
       n > 0 && h("b.need", {}, n, h("span.unseen", {}, " to look at")),
     );
@@ -85,7 +85,12 @@ function navigation(urgent) {
     menuOpen = !menuOpen;
     redraw();
   }
-  const lines = [principal, !may_act && "Read-only access", `Served by ${node}`, `Coterie ${version}`];
+  const lines = [
+    principal && link("../login", principal),
+    !may_act && "Read-only access",
+    `Served by ${node}`,
+    `Coterie ${version}`,
+  ];
   return h(
     "nav",
     { "aria-label": "Views" },
@@ -131,5 +136,6 @@ addEventListener("redraw", draw);
 addEventListener("answer", drawSoon);
 addEventListener("hashchange", navigate);
 addEventListener("keydown", onKey);
+addEventListener("focus", () => find(".login") && refresh()); // The user may have logged in elsewhere.
 phone.addEventListener("change", draw);
 draw();

@@ -45,15 +45,15 @@ export function runPanel(path) {
   const answer = live("show_run", { run: path });
   return panel(
     path,
-    { columns: 6, detail: true, note: answer.data && runBadge(answer.data.status) },
+    { columns: 7, detail: true, note: answer.data && runBadge(answer.data.status) },
     loaded(answer, (run) => [
       padded(
         h("p", {}, prose(run.story === run.note ? capitalize(run.story) : `This run ${run.story}`)),
         run.problem && remark(prose(run.problem)),
-        choices(run),
       ),
       run.steps.length > 0 && timeline(run),
       padded(
+        choices(run),
         facts({
           Started: moment(run.started),
           Ended: run.ended && moment(run.ended),

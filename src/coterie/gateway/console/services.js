@@ -75,6 +75,9 @@ function breakerTable(found) {
   ];
 }
 
+/** @param {{ source: string }} a @param {{ source: string }} b */
+const changedFirst = (a, b) => +(a.source === "default") - +(b.source === "default");
+
 /** @param {string} name */
 function policyPanel(name) {
   return panel(
@@ -82,7 +85,7 @@ function policyPanel(name) {
     { columns: 7 },
     loaded(live("policies", {}, { everyS: 10 }), (all) =>
       table(
-        all.find(({ method }) => method === name)?.values ?? [],
+        all.find(({ method }) => method === name)?.values.toSorted(changedFirst) ?? [],
         { key: (each) => each.name, empty: "No policy applies." },
         [
           ["Setting", (each) => each.name],

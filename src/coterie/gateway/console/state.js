@@ -69,7 +69,10 @@ function story({ locks, deadlocks }) {
   if (deadlocks.length)
     return headline("Tasks are deadlocked. Release one of their locks.", deadlocks.join(" "));
   const held = locks.filter((lock) => lock.kind !== "election").sort((a, b) => age(b) - age(a));
-  if (!held.length) return headline("No lock is held.");
+  const leaders = locks.flatMap(({ kind, name, holders }) =>
+    kind === "election" ? holders.map(({ node }) => `${node} leads ${name}`) : [],
+  );
+  if (!held.length) return headline("No lock is held.", leaders.length > 0 && `${list(leaders)}.`);
   return headline(
     `${count(held.length, "lock is", "locks are")} held, and there is no deadlock.`,
     `The oldest is ${held[0].name}, held for ${duration(age(held[0]))}.`,
@@ -117,38 +120,41 @@ function entries({ name, per_tenant }) {
       filter("prefix", "Key starts with", { after: "" }),
     ),
     map.tenant !== "" &&
-      loaded(live("scan_map", { ...map, ...range }, { everyS: 5, holdWhile: "tbody:hover" }), ({ entries, more }) => [
-        table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
-          ["Key", ({ key }) => key, "wrap"],
-          [
-            "Value",
-            ({ value }) =>
-              value === null
-                ? faint("encrypted")
-                : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
-            "wrap",
-          ],
-          ["Version", ({ version }) => version, "numeric wide"],
-          [
-            "Actions",
-            ({ key, value, version: expect }) => [
-              actionButton("Edit", "put_entry", { ...map, key, value: value ?? "", expect }, { fields }),
-              actionButton("Delete", "delete_entry", { ...map, key, expect }),
+      loaded(
+        live("scan_map", { ...map, ...range }, { everyS: 5, holdWhile: "tbody:hover" }),
+        ({ entries, more }) => [
+          table(entries, { key: ({ key }) => key, empty: "No entry matches." }, [
+            ["Key", ({ key }) => key, "wrap"],
+            [
+              "Value",
+              ({ value }) =>
+                value === null
+                  ? faint("encrypted or too large")
+                  : code(value.length > 200 ? `${value.slice(0, 200)}…` : value),
+              "wrap",
             ],
-            "controls",
-          ],
-        ]),
-        footer(
-          actionButton(
-            "Add entry",
-            "put_entry",
-            { ...map, key: "", value: "", expect: 0 },
-            { fields: { key: "Key", ...fields } },
+            ["Version", ({ version }) => version, "numeric wide"],
+            [
+              "Actions",
+              ({ key, value, version: expect }) => [
+                actionButton("Edit", "put_entry", { ...map, key, value: value ?? "", expect }, { fields }),
+                actionButton("Delete", "delete_entry", { ...map, key, expect }),
+              ],
+              "controls",
+            ],
+          ]),
+          footer(
+            actionButton(
+              "Add entry",
+              "put_entry",
+              { ...map, key: "", value: "", expect: 0 },
+              { fields: { key: "Key", ...fields } },
+            ),
+
+            range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),
+            more && button("Next page", () => setParams({ after: entries.at(-1)?.key })),
           ),
-          
-          range.after && button("First page", () => setParams({ after: "" }), { key: "first" }),
-          more && button("Next page", () => setParams({ after: entries.at(-1)?.key })),
-        ),
-      ]),
+        ],
+      ),
   ];
 }

@@ -35,7 +35,7 @@ export function topics() {
       story(all),
       panel(
         "Topics",
-        { columns: 6 },
+        { columns: 5 },
         table(all, { key: ({ topic }) => topic, current: chosen.topic }, [
           ["Topic", ({ topic }) => pick({ topic, letter: "" }, topic), "wrap"],
           ["Events", ({ events }) => number(events), "numeric wide"],
@@ -51,7 +51,7 @@ export function topics() {
       ),
       panel(
         `Consumers of ${chosen.topic}`,
-        { columns: 6, detail: !param("letter") },
+        { columns: 7, detail: !param("letter") },
         partitions(chosen.groups),
       ),
       chosen.dead_letters > 0 && deadLetters(chosen),
@@ -107,11 +107,11 @@ function deadLetters({ topic: name }) {
   return [
     panel(
       "Dead letters",
-      { columns: 6, note: answer.data?.more && `the first ${letters.length}` },
+      { columns: 5, note: answer.data?.more && `the first ${letters.length}` },
       loaded(answer, () =>
         table(letters, { key: ({ id }) => id, current: chosen?.id }, [
           ["Event", ({ id, key }) => pick({ topic: name, letter: id }, key || id), "wrap"],
-          ["Group", ({ group }) => group, "wide"],
+
           ["Error", ({ error }) => error.slice(0, 200), "wrap"],
           ["Failed", ({ time }) => moment(time), "numeric wide"],
         ]),
@@ -129,7 +129,7 @@ function deadLetters({ topic: name }) {
 function letterPanel(name, { id, key, group, attempts, error, time, value, trace }) {
   return panel(
     `Event ${key || id}`,
-    { columns: 6, detail: true },
+    { columns: 7, detail: true },
     padded(
       remark(`The group ${group} gave up at ${moment(time)}, after ${count(attempts, "attempt")}: ${error}`),
       offer("Replay", "replay_dead_letters", { name, ids: [id] }, { primary: true }),

@@ -20,9 +20,9 @@ export const phone = matchMedia("(max-width: 600px)");
 /** @param {Vertex[]} nodes @param {Link[]} links @param {string} chosen The node whose links stand out. */
 export function topology(nodes, links, chosen) {
   const cards = nodes.length <= MAX_CARDS;
-  const width = phone.matches ? (cards ? 400 : 480) : 680;
+  const width = phone.matches ? (cards ? 380 : 480) : 600;
   const height = cards ? 380 : 480;
-  const cardWidth = phone.matches ? 140 : 184;
+  const cardWidth = phone.matches ? 132 : 176;
   const placed = cards
     ? stretch(ring(nodes, 1, 0), width - cardWidth - 40, height - CARD_HEIGHT - 48)
     : ring(nodes, 164, 1);
@@ -130,7 +130,13 @@ function curve(link, from, to, { cards, busiest, labelled }) {
     h("title", {}, `${link.from} to ${link.to}: ${text}`),
     h("path", { d, "stroke-width": 1 + ((cards ? 3 : 1) * link.perS) / busiest }),
     cards && !link.cut && h("path.flow", { d }),
-    labelled && h("text", { x: (midX + x) / 2, y: (midY + y) / 2 + 4 }, text),
+    cards &&
+      !link.cut &&
+      h("polygon", {
+        points: "5,0 -5,5 -5,-5",
+        transform: `translate(${(midX + x) / 2} ${(midY + y) / 2}) rotate(${degrees(Math.atan2(dy, dx))})`,
+      }),
+    labelled && h("text", { x: (midX + x) / 2, y: (midY + y) / 2 + (dx > 0 ? 20 : -12) }, text),
   );
 }
 
@@ -150,17 +156,23 @@ function card(node, width) {
       width: 14,
       height: 14,
     }),
-    node.lines.map((line, index) => h("text", { x: 10, y: 38 + 17 * index }, shorten(line, letters))),
+    node.lines.map((line, index) =>
+      h(
+        "text",
+        { x: 10, y: 38 + 17 * index },
+        line.length > letters ? `${line.slice(0, letters - 2)}…` : line,
+      ),
+    ),
   );
 }
 
 /** @param {Placed} node @param {boolean} labelled */
 function dot(node, labelled) {
   const left = node.angle > Math.PI;
-  const degrees = (node.angle * 180) / Math.PI + (left ? 90 : -90);
+  const rotation = degrees(node.angle) + (left ? 90 : -90);
   return h(
     "g",
-    { transform: `translate(${node.x} ${node.y}) rotate(${degrees})` },
+    { transform: `translate(${node.x} ${node.y}) rotate(${rotation})` },
     h("circle", { r: node.healthy ? 5 : 7 }),
     labelled &&
       h("text", { x: left ? -14 : 14, y: 4, "text-anchor": left ? "end" : "start" }, shorten(node.name, 10)),
@@ -176,3 +188,6 @@ function zoneLabel(zone, { x, y }) {
 function shorten(text, letters) {
   return text.length > letters ? `${text.slice(0, letters - 6)}…${text.slice(-5)}` : text;
 }
+
+/** @param {number} radians */
+const degrees = (radians) => (radians * 180) / Math.PI;

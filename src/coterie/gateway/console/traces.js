@@ -61,12 +61,14 @@ function story(spans) {
   const slowest = spans.reduce((a, b) => (own(b) > own(a) ? b : a));
   const failed = spans.findLast((span) => span.error);
   const verb = root.running ? "has been running for" : root.error ? "failed after" : "took";
+  const total = Math.max(...spans.map((span) => span.start + span.duration_s)) - root.start;
+  const rest = total > 1.1 * root.duration_s ? ` The work that it started took ${duration(total)}.` : "";
   return headline(
-    `${root.name} ${verb} ${duration(root.duration_s)}.`,
+    `${root.name} ${verb} ${duration(root.duration_s)}.${rest}`,
     `It started at ${moment(root.start)} and has ${count(spans.length, "span")} on ${count(new Set(spans.map((span) => span.node)).size, "node")}. `,
     spans.length > 1 &&
       `The largest share, ${duration(own(slowest))}, went to ${slowest.name} on ${slowest.node}. `,
-    failed && `${failed.name} failed: ${failed.error}`,
+    failed && `The span "${failed.name}" failed: ${failed.error}`,
   );
 }
 
@@ -77,7 +79,11 @@ function picture({ rows, truncated, unreachable }, chosen) {
       ["Span", "Node"],
       rows.map(({ span, depth, linked }) => ({
         key: span.span_id,
-        label: [linked && faint("linked: "), pick({ span: span.span_id }, span.name)],
+        label: [
+          linked && faint("linked: "),
+          pick({ span: span.span_id }, span.name),
+          span.error && [" ", badge("fail", "failed")],
+        ],
         note: span.node,
         depth,
         start: span.start,

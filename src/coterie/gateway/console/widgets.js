@@ -46,9 +46,9 @@ export const faint = (...content) => h("span.faint", {}, content);
 export const code = (text) => h("code", {}, text);
 /** @param {string} text */
 export const block = (text) => h("pre", { tabindex: 0 }, text);
-/** The API sends the app's values as JSON text, or null if they are encrypted. @param {string | null} text */
+/** The API sends the app's values as JSON text, or null if it withholds them. @param {string | null} text */
 export const jsonBlock = (text) =>
-  text === null ? remark("This value is encrypted.") : block(indentJson(text));
+  text === null ? remark("This value is encrypted, or too large to show.") : block(indentJson(text));
 /** @param {string} href @param {Content} label */
 export const link = (href, label) => h("a", { href }, label);
 /** A link that opens a row's details. @param {Params} changes @param {Content} label */

@@ -61,7 +61,7 @@ export function workflows() {
     loaded(counts, story),
     panel(
       "Runs",
-      { columns: param("run") ? 6 : 12 },
+      { columns: param("run") ? 5 : 12 },
       padded(tabs("status", [["", "All"], ...options]), filter("search", "Filter by id or workflow")),
       loaded(runs, (found) => [runTable(found), found.runs.length > 0 && bulkActions(found, statuses)]),
       Object.keys(listing.refused).length > 0 &&
