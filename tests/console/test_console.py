@@ -182,7 +182,7 @@ def test_configuration_is_changed_and_rolled_back(page: Page, shop: Shop) -> Non
     page.goto("#config")
     history = panel(page, "Limits")
     act(history, "Change", Value='{"burst": 40}')
-    expect(row(history, "Current").locator("ins")).to_have_text("+ burst: 40")
+    expect(row(history, "Current").locator("ins")).to_have_text(["+ burst: 40"])
     wait_until(lambda: shop.call("burst") == 40)
     act(row(history, "default"), "Roll back")
     wait_until(lambda: shop.call("burst") == 20)
@@ -220,39 +220,44 @@ def test_updates_keep_typed_text_focus_and_selection(page: Page, shop: Shop) -> 
     update("live-2")
     expect(page.get_by_role("link", name="live-1")).to_be_focused()
     expect(page.get_by_label("Select checkout/live-1")).to_be_checked()
-    page.get_by_text("Updated").select_text()
-    selected = page.evaluate("String(getSelection())")
+    page.get_by_text("Updated").dblclick(position={"x": 5, "y": 10})
     update("live-3")
     update("live-4")
-    assert page.evaluate("String(getSelection())") == selected != ""
+    assert page.evaluate("String(getSelection())") == "Updated"
 
 
 def test_a_tab_does_not_grow_and_stops_the_queries_that_it_has_left(page: Page) -> None:
     session = page.context.new_cdp_session(page)
 
-    def size_after_visits(first: int, last: int) -> tuple[int, int]:
+    def size_after(rounds: range) -> tuple[int, int]:
+        """Open a new run and repeat all queries in each round. Count the DOM nodes and requests kept."""
         page.evaluate(
-            """async ([first, last]) => {
-                const { setParams } = await import("./route.js");
-                for (let n = first; n < last; n++) setParams({ run: n + "x".repeat(20000) });
-                setParams({ run: "" });
+            """async (rounds) => {
+                const [{ setParams }, { refresh }] = [await import("./route.js"), await import("./live.js")];
+                for (const n of rounds) {
+                    setParams({ run: `checkout/${n}` });
+                    setParams({ run: "" });
+                    refresh();
+                    await new Promise((resolve) => addEventListener("answer", resolve, { once: true }));
+                }
             }""",
-            [first, last],
+            list(rounds),
         )
-        page.wait_for_event("response", lambda response: response.url.endswith("/about"))
         session.send("HeapProfiler.collectGarbage")
-        return session.send("Memory.getDOMCounters")["nodes"], session.send("Runtime.getHeapUsage")[
-            "usedSize"
-        ]
+        kind = session.send("Runtime.evaluate", {"expression": "AbortController.prototype"})["result"]
+        found = session.send("Runtime.queryObjects", {"prototypeObjectId": kind["objectId"]})["objects"]
+        return session.send("Memory.getDOMCounters")["nodes"], int(
+            re.findall(r"\d+", found["description"])[0]
+        )
 
     page.goto("#workflows?search=nothing")
     wait_loaded(page)
     asked: list[str] = []
     page.on("request", lambda request: asked.append(request.url.rpartition("/")[2]))
-    nodes, heap = size_after_visits(0, 20)
-    later_nodes, later_heap = size_after_visits(20, 170)  # To keep their queries would take 6 MB.
-    assert later_nodes < nodes + 100
-    assert later_heap < heap + 1_000_000
+    nodes, requests = size_after(range(3))
+    later_nodes, later_requests = size_after(range(3, 63))
+    assert later_nodes < nodes + 60
+    assert 0 < later_requests < requests + 30
     assert "show_run" not in asked
 
 

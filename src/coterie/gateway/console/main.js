@@ -122,14 +122,13 @@ function drawSoon() {
 }
 
 function navigate() {
-  const picked = document.activeElement?.matches(".pick");
   menuOpen = false;
   draw();
   if (shownView !== currentView()) {
     shownView = currentView();
     scrollTo(0, 0);
     find("main")?.focus({ preventScroll: true });
-  } else if (picked) find("[data-detail]")?.scrollIntoView({ block: "nearest" });
+  } else find("[data-detail]")?.scrollIntoView({ block: "nearest" });
 }
 
 addEventListener("redraw", draw);

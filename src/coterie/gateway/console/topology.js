@@ -120,6 +120,7 @@ function curve(link, from, to, { cards, busiest, labelled }) {
   // Between cards, the two directions bend apart. Between dots, they bend towards the centre.
   const bend = link.from === CLIENTS ? 0 : 36 / Math.hypot(dx, dy);
   const [x, y] = cards ? [midX - dy * bend, midY + dx * bend] : [midX * 0.3, midY * 0.3];
+  const side = Math.sign(Math.round(midX)); // Labels point away from the centre.
   const d = `M${from.x} ${from.y}Q${x} ${y} ${to.x} ${to.y}`;
   const text = link.cut
     ? "no answer"
@@ -136,7 +137,16 @@ function curve(link, from, to, { cards, busiest, labelled }) {
         points: "5,0 -5,5 -5,-5",
         transform: `translate(${(midX + x) / 2} ${(midY + y) / 2}) rotate(${degrees(Math.atan2(dy, dx))})`,
       }),
-    labelled && h("text", { x: (midX + x) / 2, y: (midY + y) / 2 + (dx > 0 ? 20 : -12) }, text),
+    labelled &&
+      h(
+        "text",
+        {
+          x: (midX + x) / 2 + 12 * side,
+          y: (midY + y) / 2 + (dx > 0 ? 16 : -8),
+          "text-anchor": ["end", "middle", "start"][side + 1],
+        },
+        text,
+      ),
   );
 }
 

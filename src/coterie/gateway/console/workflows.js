@@ -85,7 +85,7 @@ function story(counted) {
       ? `${total(counted, "parked")} ${parked === 1 ? "run is" : "runs are"} stuck.`
       : "No run is stuck.",
     !!parked && "A parked run keeps its progress and waits for you. ",
-    `Running now: ${total(counted, "running")}. Waiting for a time, a signal or a node: ${total(counted, "due")}.`,
+    `Right now, ${total(counted, "running")} running and ${total(counted, "due")} waiting for a time, a signal or a node.`,
   );
 }
 
