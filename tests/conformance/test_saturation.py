@@ -1,0 +1,26 @@
+"""Engines on servers report how full their queues are."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.node.engines import open_engine
+from coterie.ports.usage import queues_of
+
+from .engines import server_url
+
+
+@pytest.mark.parametrize("server", ["redis", "postgres", "nats", "etcd"])
+async def test_requests_that_wait_are_reported(server: str) -> None:
+    engine = await open_engine(server_url(server), clock=SystemClock(), entropy=SystemEntropy())
+    try:
+        reads = asyncio.gather(*(engine.store.get(str(key)) for key in range(50)))
+        await asyncio.sleep(0)
+        fullest = max(queues_of(engine, engine.store, engine.log), key=lambda each: each.ratio)
+        await reads
+        assert 50 <= fullest.used < fullest.limit
+    finally:
+        await engine.close()
