@@ -53,6 +53,7 @@ class NodeMetrics:
         )
         self._lag = Histogram("coterie_loop_lag_seconds", "How late the event loop ran a timer.")
         self._worst_lag_s = 0.0
+        self._started = False
         self._export: MetricExport | None = None
         if not self._simulated and otlp.wanted("METRICS"):
             from ..telemetry import otlp_metrics
@@ -71,6 +72,7 @@ class NodeMetrics:
 
     def start(self) -> None:
         """Start the work in the background. A simulated node has none."""
+        self._started = True
         if not self._simulated:
             self._background.run("sampling metrics", self._keep_sampling)
         if self._export is not None:
@@ -181,7 +183,7 @@ class NodeMetrics:
             await asyncio.sleep(interval_s)
 
     def _push(self) -> None:
-        if self._export is not None:
+        if self._export is not None and self._started:
             families = self.collect(() if self.gateway is None else self.gateway.collect())
             self._export.push(families, self._runtime.ports.clock.time())
 

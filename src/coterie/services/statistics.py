@@ -33,6 +33,8 @@ class MethodStatistics(Meter):
     """What a method has done since the node started."""
 
     __slots__ = ("_refused", "began", "failures")
+    count: int
+    errors: int
 
     def __init__(self) -> None:
         super().__init__("method")

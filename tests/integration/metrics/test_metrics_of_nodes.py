@@ -64,15 +64,17 @@ async def test_a_full_service_is_saturated_and_what_it_refuses_counts_as_errors(
 async def test_a_blocked_loop_shows_as_lag_and_as_lost_leases() -> None:
     async with Cluster(app, nodes=1, lease_s=0.5) as cluster:
         [node] = cluster.nodes
+        await until(lambda: value(node, "loop_lag_seconds"))
         with suppress(CoterieError):
             async with app.lock("till"):
-                await until(lambda: value(node, "loop_lag_seconds"))
                 time.sleep(0.8)
                 await asyncio.Event().wait()
         await until(lambda: value(node, "member_leases_lost_total"))
         assert value(node, "lock_leases_lost_total") >= 1
         await until(lambda: value(node, "loop_lag_seconds").sum > 0.5)
-        assert (await top(node.runtime, window_s=300)).nodes[0].loop_lag_s > 0.5
+        while not (nodes := (await top(node.runtime, window_s=300)).nodes):  # It has to join again.
+            await asyncio.sleep(0.02)
+        assert nodes[0].loop_lag_s > 0.5
 
 
 async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -> None:

@@ -44,7 +44,7 @@ def an_app(site: Site) -> tuple[App, type]:
 
 def limiters(node: Node) -> dict[str, Limiter]:
     assert node._dispatcher is not None
-    return node._dispatcher._limiters
+    return node._dispatcher.limiters
 
 
 async def test_a_method_with_a_limit_leaves_room_for_the_others() -> None:
