@@ -27,7 +27,7 @@ class TracingBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        config, engine = runtime.config, runtime.ports.store.guarantees.engine
+        config, store = runtime.config, runtime.ports.store
         self.tracer: Tracer = _tracer_class()(
             runtime.name,
             runtime.ports.clock,
@@ -36,7 +36,7 @@ class TracingBlock(Block):
             slow_s=config.trace_slow_s,
             incoming_per_s=config.trace_incoming_per_s,
         )
-        self.tracer.database = {"db.system.name": "postgresql" if engine == "postgres" else engine}
+        self.tracer.database = {"db.system.name": getattr(store, "db_system", store.guarantees.engine)}
         self.export: otlp.SpanExport | None = None
         runtime.operations.tracer, runtime.call.span = self.tracer, self.tracer.root
 

@@ -7,10 +7,10 @@ Between nodes, the context travels as W3C Trace Context (https://www.w3.org/TR/t
 from __future__ import annotations
 
 import math
-import random
 import re
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from hashlib import blake2s
 from typing import TYPE_CHECKING, ClassVar, Self
 
 from msgspec import Struct
@@ -40,6 +40,8 @@ _BURST = 20
 _TRACEPARENT = re.compile(
     r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 )
+_GOLDEN = (math.sqrt(5) - 1) / 2
+"""Steps of this size cover 0 to 1 evenly, and fall in step with no periodic load (a Weyl sequence)."""
 _LENGTH = 55
 _SAMPLED = "13579bdf"
 """The last digit of a `traceparent` whose flag `sampled` is set."""
@@ -206,14 +208,20 @@ class Tracer:
         self.root.live = False
         self._ratio = ratio
         self._incoming_per_s = incoming_per_s
-        self._random = random.Random(seed)  # noqa: S311 - trace ids are not secrets
-        self._chance = self._random.random
+        self._hash = blake2s(seed.encode(), digest_size=24)
+        self._phase = int(self._new_ids()[:8], 16) / 2**32
         self._due: dict[str, float] = {}
+
+    def _new_ids(self) -> str:
+        """Return a trace id followed by a span id."""
+        self._hash.update(b".")
+        return self._hash.hexdigest()
 
     def samples(self, name: str) -> bool:
         """Decide whether to record a new trace. `name` is an operation that the program declares."""
         if self._ratio is not None:
-            return self._chance() < self._ratio
+            phase = self._phase = (self._phase + _GOLDEN) % 1.0
+            return phase < self._ratio
         return self.monotonic() >= self._due.get(name, 0.0) and self._admits(name, 1.0, _BURST)
 
     def _admits(self, name: str, per_s: float, burst: float) -> bool:
@@ -255,7 +263,7 @@ class Tracer:
 
     def unsampled(self) -> SpanContext:
         """Return the context for a new trace that is not recorded. Its id still ties log lines together."""
-        ids = self._random.randbytes(24).hex()
+        ids = self._new_ids()
         return SpanContext(ids[:32], ids[32:], False)
 
     def start(
@@ -267,22 +275,12 @@ class Tracer:
         links: tuple[Link, ...] = (),
     ) -> Span:
         """Start a span, in a new trace unless it has a `parent`. The caller has decided to sample it."""
-        bits = self._random.getrandbits
+        ids = self._new_ids()
         if parent is None:
-            trace_id, parent_id, state = bits(128).to_bytes(16).hex(), "", None
+            trace_id, parent_id, state = ids[:32], "", None
         else:
             trace_id, parent_id, state = parent.trace_id, parent.span_id, parent.state
-        data = SpanData(
-            trace_id,
-            bits(64).to_bytes(8).hex(),
-            parent_id,
-            name,
-            kind,
-            self.node,
-            self.time(),
-            attributes,
-            links,
-        )
+        data = SpanData(trace_id, ids[32:], parent_id, name, kind, self.node, self.time(), attributes, links)
         return self._track(Span(self, data, state))
 
     def _track(self, started: Span) -> Span:

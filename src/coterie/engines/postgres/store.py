@@ -50,6 +50,9 @@ ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 class PostgresStore:
     """Linearizable: every read is of the primary, and sees what was committed before it was sent."""
 
+    db_system: str = "postgresql"
+    """OpenTelemetry's name for it."""
+
     def __init__(self, engine: PostgresEngine, guarantees: StoreGuarantees) -> None:
         self._engine = engine
         self._guarantees = guarantees
