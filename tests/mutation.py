@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 
@@ -16,3 +18,17 @@ def mutate(function: Any, old: str, new: str) -> None:
     exec(source.replace(old, new), function.__globals__, defined)
     mutant = defined[function.__name__]
     function.__code__ = (mutant.fget if isinstance(mutant, property) else mutant).__code__
+
+
+@contextmanager
+def fails_with_mutant(function: Any, old: str, new: str) -> Iterator[None]:
+    """Expect the block to fail an assertion while `function` is mutated."""
+    import pytest  # Universes import this module too, and do not need pytest.
+
+    original = function.__code__
+    mutate(function, old, new)
+    try:
+        with pytest.raises((AssertionError, pytest.fail.Exception)):
+            yield
+    finally:
+        function.__code__ = original

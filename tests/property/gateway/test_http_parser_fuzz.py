@@ -1,8 +1,11 @@
-"""Mutated requests go to the gateway through two parsers, ours on h11 and httptools, without sockets.
+"""Mutated requests and WebSocket frames go to the server's real connections, without sockets.
 
-Nothing may crash, hang or be answered with a 500. Where both parsers accept a request, they must agree on it:
-otherwise one could be smuggled past a proxy. `COTERIE_FUZZ_INPUTS` sets how many inputs there are, and
-`COTERIE_FUZZ_SEED` repeats a run. For long runs, add `--timeout 0`.
+Each request is read by two parsers: ours, on h11, and httptools, which feeds a gateway under uvicorn. Where
+both accept a request, they must agree on it: otherwise one could be smuggled past a proxy. Frames are
+compared with the library websockets. Nothing may crash, hang or be answered with a 500.
+
+`COTERIE_FUZZ_INPUTS` sets the number of inputs for the parsers. The whole gateway gets a twentieth of that
+number, and WebSockets a fortieth. `COTERIE_FUZZ_SEED` repeats a run.
 """
 
 from __future__ import annotations
@@ -15,15 +18,25 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
+import h11
 import httptools
 import pytest
 from gateway_sample import SampleBackend
+from mutation import fails_with_mutant
+from websockets.frames import Frame, Opcode
+from websockets.protocol import Protocol, Side
 
 from coterie.gateway import GatewayConfig, connection, create_asgi
 from coterie.gateway.server import Connections
+from coterie.gateway.websocket import WebSocket
 
-INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "5000"))
+INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
 SEED = int(os.environ.get("COTERIE_FUZZ_SEED", random.randrange(1 << 32)))
+CONFIG = GatewayConfig(max_head_bytes=1024)
+AT_ONCE = 20
+"""Connections that are open together. They share the iterations of the event loop."""
+
+pytestmark = pytest.mark.timeout(600 + INPUTS / 100)
 
 BODY = b'{"order":{"id":"7","sku":"a","quantity":1}}'
 POST = b"POST /Shop/buy HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -49,23 +62,52 @@ TOKENS = [
     b"9" * 30,
     b"[" * 1100,
 ]
+FRAMES = [
+    Frame(Opcode.PING, b"ping"),
+    Frame(Opcode.PING, b"p" * 125),
+    Frame(Opcode.PONG, b""),
+    Frame(Opcode.TEXT, "Zürich".encode()),
+    Frame(Opcode.BINARY, bytes(126), fin=False),
+    Frame(Opcode.CONT, b"end"),
+    Frame(Opcode.CLOSE, b"\x03\xe8bye"),
+]
 
 
-def mutated(rng: random.Random) -> bytes:
-    data = bytearray(b"".join(rng.choices(REQUESTS, k=rng.choice((1, 1, 2)))))
-    for header in rng.choices(HEADERS, k=rng.randrange(3)):
-        data = data.replace(b"\r\n", b"\r\n%b\r\n" % header, 1)
-    for _ in range(rng.randint(1, 3)):
-        at, other = rng.randrange(len(data) + 1), rng.randrange(len(data) + 1)
-        piece = rng.choice((rng.choice(TOKENS), rng.randbytes(1), data[other : other + rng.randrange(30)]))
-        data[at : at + rng.choice((0, 0, 1, 4))] = piece
-    return bytes(data)
+def mutated(data: bytes, rng: random.Random) -> bytes:
+    for _ in range(1 + rng.getrandbits(2) % 3):
+        at, other, kind, cut = (int(rng.random() * n) for n in (len(data) + 1, len(data), 3, 4))
+        if kind == 0:
+            piece = rng.choice(TOKENS)
+        else:
+            piece = rng.randbytes(1) if kind == 1 else data[other : other + rng.getrandbits(5)]
+        data = data[:at] + piece + data[at + (0, 0, 1, 4)[cut] :]
+    return data
 
 
-class Transport(asyncio.Transport):
-    """Drops what is written to it."""
+class TerseConnection(connection.HttpConnection):
+    """Skips formatting the answer to an unreadable head, a third of all work. The gateway's test has it."""
 
-    closed = False
+    def _refuse(self, problem: Any, headers: Any = None) -> None:
+        if self._http.our_state is h11.IDLE:
+            self.transport.write(b"HTTP/1.1 %d" % problem.status)
+            self.hang_up()
+        else:
+            super()._refuse(problem, headers)
+
+
+class Client(asyncio.Transport):
+    """A connection that sends `data` in two packets, and keeps the answer."""
+
+    closed, written = False, b""
+
+    def __init__(self, data: bytes, rng: random.Random) -> None:
+        cut = int(rng.random() * 4 * len(data))
+        self.data, self.packets = data, (data[:cut], data[cut:])
+        self.seen: list[tuple[Any, list[Any]]] = []
+        """The scope of each request, and the messages that the app has received."""
+
+    def __repr__(self) -> str:
+        return f"COTERIE_FUZZ_SEED={SEED}: {self.packets}"
 
     def close(self) -> None:
         self.closed = True
@@ -73,10 +115,14 @@ class Transport(asyncio.Transport):
     def is_closing(self) -> bool:
         return self.closed
 
-    def write(self, data: Any = None) -> None: ...
+    def write(self, data: Any = b"") -> None:
+        self.written += data
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return default
+
+    def get_write_buffer_size(self) -> int:
+        return 0
 
     def can_write_eof(self) -> bool:
         return True
@@ -84,63 +130,40 @@ class Transport(asyncio.Transport):
     abort = write_eof = close
     pause_reading = resume_reading = write
 
+    async def converse(self, app: Any) -> None:
+        async def recording(scope: Any, receive: Any, send: Any) -> None:
+            async def receiving() -> Any:
+                received.append(await receive())
+                return received[-1]
 
-class Fuzzer:
-    def __init__(self) -> None:
-        config = GatewayConfig(max_head_bytes=1024)
-        self.gateway = create_asgi(SampleBackend(), config)
-        self.shared = Connections(config, self.app)
-        self.statuses: Counter[int] = Counter()
-        self.seen: list[tuple[str, list[Any]]] = []
+            self.seen.append((scope, received := list[Any]()))
+            await app(scope, receiving, send)
 
-    async def app(self, scope: Any, receive: Any, send: Any) -> None:
-        """Run the gateway, and record what it receives and how it answers."""
-        received: list[Any] = []
-        self.seen.append((scope["method"], received))
-
-        async def receiving() -> Any:
-            received.append(await receive())
-            return received[-1]
-
-        async def sending(message: Any) -> None:
-            if "status" in message:
-                self.statuses[message["status"]] += 1
-            await send(message)
-
-        await self.gateway(scope, receiving, sending)
-
-    async def through_h11(self, *packets: bytes) -> list[tuple[str, bytes | None]]:
-        """Return the method of each request, and its body if the gateway has read all of it."""
-        self.seen.clear()
-        http, transport = connection.HttpConnection(self.shared), Transport()
-        http.connection_made(transport)
-        for packet in packets:
-            if packet and not transport.closed:
+        shared = Connections(CONFIG, recording)
+        http = (TerseConnection if app is sink else connection.HttpConnection)(shared)
+        http.connection_made(self)
+        for packet in self.packets:
+            if packet and not self.closed:
                 http.get_buffer(-1)[: len(packet)] = packet
                 http.buffer_updated(len(packet))
-            for _ in range(4):
-                if self.shared.tasks:
-                    await asyncio.sleep(0)
+                for _ in range(4):
+                    if shared.tasks:
+                        await asyncio.sleep(0)
         http.connection_lost(None)
-        await asyncio.gather(*self.shared.tasks)
-        return [
-            (
-                method,
-                b"".join(part.get("body", b"") for part in parts)
-                if any(part.get("more_body") is False for part in parts)
-                else None,
-            )
-            for method, parts in self.seen
-        ]
+        for task in list(shared.tasks):
+            await task
 
-    async def through_httptools(self, data: bytes) -> list[tuple[str, bytes]]:
-        """Return the method and the body of each request, which the gateway gets as it does under uvicorn."""
-        requests = Httptools(data).requests
-        for scope, body in requests:
-            messages: asyncio.Queue[Any] = asyncio.Queue()
-            messages.put_nowait({"type": "http.request", "body": body})
-            await self.app(scope, messages.get, asyncio.Queue().put)
-        return [(scope["method"], body) for scope, body in requests]
+
+async def sink(scope: Any, receive: Any, send: Any) -> None:
+    """The cheapest app: it reads the body and answers with none, or keeps a WebSocket open."""
+    while (await receive()).get("more_body"):
+        pass
+    if scope["type"] == "websocket":
+        await send({"type": "websocket.accept"})
+        await receive()
+    else:
+        await send({"type": "http.response.start", "status": 204, "headers": []})
+        await send({"type": "http.response.body"})
 
 
 class Httptools:
@@ -174,34 +197,107 @@ class Httptools:
             self.requests.append((self.scope | line, self.body))
 
 
-async def fuzz(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
-    rng, fuzzer, compared = random.Random(seed), Fuzzer(), 0
+def meaning(scope: Any) -> tuple[Any, ...]:
+    """Return what a proxy would route or authorize a request by."""
+    routing = {b"host", b"authorization", b"origin", b"cookie"}
+    headers = [(name, value.strip()) for name, value in scope["headers"] if name in routing]
+    return scope["method"], scope["raw_path"], headers
+
+
+async def fuzz_requests(app: Any, inputs: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    rng, counts = random.Random(seed), Counter[str]()
+    for _ in range(inputs // AT_ONCE):
+        valid = b"".join(rng.choices(REQUESTS, k=rng.choice((1, 1, 1, 2))))
+        for header in rng.choices(HEADERS, k=rng.randrange(3)):
+            valid = valid.replace(b"\r\n", b"\r\n%b\r\n" % header, 1)
+        clients = [Client(mutated(valid, rng), rng) for _ in range(AT_ONCE)]
+        await asyncio.gather(*[client.converse(app) for client in clients])
+        for client in clients:
+            theirs = Httptools(client.data).requests
+            for (our, parts), (their, body) in zip(client.seen, theirs, strict=False):
+                assert meaning(our) == meaning(their), client
+                if any(part.get("more_body") is False for part in parts):
+                    assert b"".join(part.get("body", b"") for part in parts) == body, client
+                counts["compared"] += 1
+            assert b"HTTP/1.1 500 Internal" not in client.written, client
+            counts[client.written[9:12].decode() or "incomplete"] += 1
+            if app is not sink:
+                assert 500 not in [await as_under_uvicorn(app, *each) for each in theirs], client
+                assert not app.running, client
+        assert not caplog.records, clients
+    print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
+    if min(counts["compared"], counts["200"] + counts["204"], counts["400"]) < inputs / 100:
+        raise RuntimeError(f"the inputs do not reach the code: {counts}")
+
+
+async def as_under_uvicorn(gateway: Any, scope: Any, body: bytes) -> int:
+    received, sent = asyncio.Queue[Any](), asyncio.Queue[Any]()
+    received.put_nowait({"type": "http.request", "body": body})
+    await gateway(scope, received.get, sent.put)
+    return sent.get_nowait()["status"]
+
+
+def masked(frame: Frame) -> bytes:
+    """Return a frame as a client sends it. The mask is zero, so that a seed repeats a run."""
+    plain = frame.serialize(mask=False)
+    return bytes([plain[0], plain[1] | 0x80]) + plain[2 : len(plain) - len(frame.data)] + bytes(4) + frame.data
+
+
+def read_frames(side: Side, data: bytes) -> tuple[list[Any], Exception | None]:
+    """Return the frames that websockets finds, and its error."""
+    protocol = Protocol(side, max_size=None)
+    protocol.receive_data(data)
+    return protocol.events_received(), protocol.parser_exc
+
+
+async def fuzz_frames(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    """The server sends valid frames, answers real pings only, and hangs up at a violation or a close."""
+    rng, frames, counts = random.Random(seed), [masked(each) for each in FRAMES], Counter[str]()
     for _ in range(inputs):
-        data = mutated(rng)
-        cut = rng.randrange(2 * len(data) + 1)
-        try:
-            ours = await fuzzer.through_h11(data[:cut], data[cut:])
-            for our, their in zip(ours, await fuzzer.through_httptools(data), strict=False):
-                assert our in {their, (their[0], None)}, "the parsers disagree"
-                compared += 1
-            assert not caplog.records, caplog.text
-            assert not fuzzer.statuses[500]
-            assert not fuzzer.gateway.running
-        except Exception as error:
-            error.add_note(f"COTERIE_FUZZ_SEED={seed}: {data[:cut]!r} and then {data[cut:]!r}")
-            raise
-    print(f"{inputs} inputs, {fuzzer.shared.malformed} malformed, {compared} compared: {fuzzer.statuses}")
-    assert min(compared, fuzzer.statuses[200], fuzzer.shared.malformed) > inputs / 50
+        data = mutated(b"".join(rng.choices(frames, k=3)), rng)
+        client = Client(REQUESTS[-1] + data, rng)
+        await client.converse(sink)
+        answers, error = read_frames(Side.CLIENT, client.written.partition(b"\r\n\r\n")[2])
+        assert error is None, client
+        assert not caplog.records, client
+        sent, error = read_frames(Side.SERVER, data)
+        pings = [each.data for each in sent if each.opcode is Opcode.PING]
+        pongs = [each.data for each in answers if each.opcode is Opcode.PONG]
+        assert pongs == (pings[: len(pongs)] if client.closed else pings), client
+        assert client.closed or not (error or any(each.opcode is Opcode.CLOSE for each in sent)), client
+        counts.update(pongs=len(pongs), closed=client.closed, open=not client.closed)
+    print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
+    if min(counts.values()) < inputs / 100:
+        raise RuntimeError(f"the inputs do not reach the code: {counts}")
 
 
-def test_mutated_requests_do_no_harm(caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(fuzz(INPUTS, SEED, caplog))  # Async tests have a time limit that cannot be lifted.
+# These tests run their own event loop, because the time limit of async tests cannot be lifted.
 
 
+def test_mutated_frames_do_no_harm(caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(fuzz_frames(INPUTS // 40, SEED, caplog))
+
+
+def test_mutated_requests_do_not_harm_the_gateway(caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(fuzz_requests(create_asgi(SampleBackend(), CONFIG), INPUTS // 20, SEED + 1, caplog))
+
+
+def test_both_parsers_agree(caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(fuzz_requests(sink, INPUTS, SEED, caplog))
+
+
+@pytest.mark.parametrize(
+    ("function", "old", "new"),
+    [
+        (connection._Request.add_body, "+= event.data", "+= event.data[1:]"),
+        (connection._scope, '"raw_path": target[2]', '"raw_path": head.target'),
+        (WebSocket.received, "self._transport.close()", "pass"),
+        (WebSocket.received, "and room", "and not room"),
+    ],
+)
 async def test_a_broken_parser_is_caught(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    function: Any, old: str, new: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    add_body = connection._Request.add_body
-    monkeypatch.setattr(connection._Request, "add_body", lambda *args: (add_body(*args), add_body(*args)))
-    with pytest.raises(AssertionError, match="the parsers disagree"):
-        await fuzz(1000, 0, caplog)
+    with fails_with_mutant(function, old, new):
+        await fuzz_frames(100, 0, caplog)
+        await fuzz_requests(sink, 1000, 0, caplog)
