@@ -10,6 +10,7 @@ from typing import Any
 
 import guarded_shop
 import httpx
+import msgspec
 import pytest
 from guarded_shop import bearer, served
 
@@ -23,11 +24,14 @@ from coterie import (
     allow,
     as_tenant,
     principal,
+    step,
 )
 from coterie.context import current
+from coterie.errors import InvalidArgument
 from coterie.membership import Member, block
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
+from coterie.ports.store import Commit, Put
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.credentials import write_private
 from coterie.testing import Cluster
@@ -174,3 +178,29 @@ async def test_a_404_names_methods_only_to_those_who_may_see_the_index() -> None
             for path in ("/Shop/x", "/Shop/privat", "/Shp/privat"):
                 reply = await web.post(path, headers=bearer(key))
                 assert (reply.status_code, "private" in reply.text) == (404, role != "clerk")
+
+
+async def test_an_older_node_neither_takes_a_user_s_run_nor_strips_its_principal(tmp_path: Path) -> None:
+    app, engine = App("notes"), f"sqlite:///{tmp_path}/notes.db"
+
+    async def name() -> str:
+        return str(principal())
+
+    @app.workflow(allow=ANYONE, patches=("own",))
+    async def report() -> str:
+        return await step(name)
+
+    async with app.connect(engine) as connection:
+        with acting_as(ADA):
+            run = await report.start()
+        store = connection.runtime.ports.store
+        (entry,) = (await store.scan("notes/workflow/run/")).entries
+        head = msgspec.msgpack.decode(entry.value)
+        with pytest.raises(
+            InvalidArgument, match="patches"
+        ):  # An older node asks this first.
+            report.check(head["arguments"], head["patches"])
+        del head["principal"]  # What it does when it signals, cancels or retries one.
+        await store.commit(Commit((Put(entry.key, msgspec.msgpack.encode(head)),)))
+    async with Cluster(app, nodes=1, engine=engine, lease_s=60):
+        assert await run.result() == "user:ada"
