@@ -286,7 +286,7 @@ def _as_file(content: bytes) -> Iterator[str]:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replace a file atomically with one that only its owner can read."""
+    """Replace a file atomically and durably with one that only its owner can read."""
     from tempfile import mkstemp
 
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -303,3 +303,8 @@ def write_private(path: Path, content: bytes) -> None:
         Path(name).replace(path)
     finally:
         Path(name).unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)  # Otherwise a power cut can lose a key for which a join token was spent.
+    finally:
+        os.close(directory)

@@ -1,0 +1,201 @@
+"""A host loses power at the commit that the seed names, and starts again: joins, `rekey`, exported calls.
+
+Each scenario returns the number of commits. With the seed 0, nobody dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from mutation import mutate
+
+from coterie import (
+    App,
+    CoterieError,
+    EncryptionKeys,
+    PermissionDenied,
+    Role,
+    Transaction,
+    Unavailable,
+    idempotency_key,
+    idempotent,
+    principal,
+)
+from coterie.engines.memory.watches import MemoryWatch
+from coterie.engines.system import SystemEntropy
+from coterie.node import NodeConfig, connect
+from coterie.ports.store import Batch
+from coterie.runtime import Runtime
+from coterie.security.pki.authority import Authority, host_key
+from coterie.security.pki.certificates import public_keys
+from coterie.security.pki.credentials import write_private
+from coterie.security.pki.enrollment import Enrollment
+from coterie.security.rekey import _Rekeying, rekey
+from coterie.services import ledger
+from coterie.testing.simulation import World
+from coterie.testing.simulation.nodes import open_ports, run_node
+from coterie.testing.simulation.standin import StandIn
+
+OLD, NEW = "o" * 32, "n" * 32
+
+
+class Killer(MemoryWatch):
+    """Counts the commits of the app `shop`. The victim dies before it learns of the chosen one."""
+
+    def __init__(self, engine: StandIn, victim: str) -> None:
+        super().__init__(engine.memory.store, "shop/")
+        self.world, self.victim, self.commits = engine.world, victim, 0
+        engine.memory.store.follow(self)
+
+    def offer(self, batch: Batch) -> None:
+        self.commits += 1
+        if self.commits == self.world.tape.seed:
+            self.world.later(0, self.strike)
+
+    def strike(self) -> None:
+        self.world.crash(self.victim)
+        self.world.restart(self.victim)
+
+
+@asynccontextmanager
+async def opened(engine: StandIn, app: App) -> AsyncIterator[Runtime]:
+    config = NodeConfig(http="off")
+    async with open_ports(engine) as ports, connect(app, config=config, ports=ports) as connection:
+        yield connection.runtime
+
+
+async def retried(call: Callable[[], Awaitable[Any]], error: type[Exception] = Unavailable) -> Any:
+    for _ in range(20):
+        with suppress(error):
+            return await call()
+        await asyncio.sleep(1)
+    return await call()
+
+
+async def joining(world: World, engine: StandIn, victim: str) -> Killer:
+    """A token for one use admits its host, with an entry in the audit log, and nobody else."""
+    app, authority, ends = App("shop"), Authority.create(time.time(), SystemEntropy()), dict[str, str]()
+    token, folder = authority.token("shop", "*", 1, time.time() + 3600, SystemEntropy()), Path("/tls")
+
+    async def issuer() -> None:
+        authority.save(Path("/ca"))
+        async with opened(engine, app) as runtime:
+            await Enrollment(runtime).serve(Path("/ca"))
+
+    async def host() -> None:
+        async with opened(engine, app) as runtime:
+            try:
+                await retried(lambda: Enrollment(runtime).join(token, "web", folder))
+            except PermissionDenied as error:
+                ends[socket.gethostname()] = error.message
+            else:
+                assert public_keys((folder / "tls.crt").read_bytes()) == [
+                    host_key(folder, SystemEntropy()).public
+                ]
+                ends[socket.gethostname()] = "joined"
+
+    killer = Killer(engine, victim)
+    await world.start("issuer", issuer)
+    for name in ("host", "thief"):
+        await world.start(name, host)
+        await asyncio.sleep(60)
+    assert ends == {"host": "joined", "thief": "the CA refused: the token is used up"}, ends
+    async with opened(engine, app) as runtime:
+        audit = Enrollment(runtime).audit
+        await audit.verify()
+        events = [each async for _, link in audit.newest_first() for each in link.events]
+        assert len({each.detail for each in events if each.action == "join" and each.allowed}) == 1
+    return killer
+
+
+async def rekeying(world: World, engine: StandIn, victim: str) -> Killer:
+    """After an interrupted and repeated `rekey`, the new key alone reads every value. No write is lost."""
+
+    def program(*keys: str) -> App:
+        app = App("shop")
+        app.map("notes", int, encrypt=EncryptionKeys(*keys))
+        return app
+
+    async def operator() -> None:
+        async with opened(engine, program(NEW, OLD)) as runtime:
+            await rekey(runtime)
+
+    async with opened(engine, app := program(OLD)):
+        for key in "abcdef":
+            await app.maps["notes"].put(key, 0)
+    killer = Killer(engine, victim)
+    async with opened(engine, app := program(NEW, OLD)):
+        scan = engine.memory.store.scan
+
+        async def scan_and_race(prefix: str, **options: Any) -> Any:
+            page = await scan(prefix, **options)
+            if prefix.startswith("shop/map/") and not scanned.is_set():
+                scanned.set()
+                await asyncio.sleep(0.5)
+            return page
+
+        engine.memory.store.scan, scanned = scan_and_race, asyncio.Event()
+        await world.start("operator", operator)
+        await scanned.wait()
+        await app.maps["notes"].put("b", 1)
+        await app.maps["notes"].delete("f")
+        await asyncio.sleep(30)
+    async with opened(engine, app := program(NEW)):
+        found = {item.key: item.value async for item in app.maps["notes"].scan()}
+    assert found == {"a": 0, "b": 1, "c": 0, "d": 0, "e": 0}, found
+    return killer
+
+
+async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
+    """Two apps call an export with the same idempotency key. Each is charged once, under its own name."""
+    shop = App("shop")
+    charges = shop.map("charges", int)
+
+    @shop.transactional
+    async def book(txn: Transaction) -> str:
+        txn.put(charges, who := str(principal()), await txn.get(charges, who, 0) + 1)
+        return who
+
+    @shop.service(export="1.0", allow=shop.grant(Role("partner"), to=["app:*"]))
+    class Billing:
+        @idempotent
+        async def charge(self) -> str:
+            return await book()
+
+    await world.start("provider", run_node, engine, shop)
+    await asyncio.sleep(3)
+    killer = Killer(engine, victim)
+    for app in (App("web"), App("blog")):
+        billing = app.client(Billing, app="shop", version="1.0")
+        async with opened(engine, app):
+            with idempotency_key("once"):
+                assert await retried(billing.charge, CoterieError) == f"app:{app.name}"
+    async with opened(engine, shop):
+        assert {item.key: item.value async for item in charges.scan()} == {"app:web": 1, "app:blog": 1}
+    return killer
+
+
+SCENARIOS = {"host": joining, "issuer": joining, "operator": rekeying, "provider": exporting}
+MUTANTS = {
+    "host": (write_private, "os.fsync(directory)", "pass"),
+    "issuer": (Enrollment._answer, ", *use.puts)", ",)"),
+    "operator": (_Rekeying._rewrite, "(unchanged,)", "()"),
+    "provider": (ledger._scope, "call is None or", "True or"),
+}
+
+
+def dying(victim: str, mutant: bool) -> Any:
+    async def scenario(world: World) -> int:
+        if mutant:
+            mutate(*MUTANTS[victim])
+        engine = StandIn(world)
+        await engine.start()
+        return (await SCENARIOS[victim](world, engine, victim)).commits
+
+    return scenario
