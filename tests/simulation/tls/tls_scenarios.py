@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -69,11 +70,14 @@ class Cluster:
         await self.world.start("operator", operator)
         await asyncio.sleep(0.1)
 
+    def settings(self, name: str) -> dict[str, Any]:
+        return {"http": "off"}
+
     @asynccontextmanager
-    async def _host(self) -> AsyncIterator[tuple[NodeConfig, Ports]]:
+    async def host(self) -> AsyncIterator[tuple[NodeConfig, Ports]]:
         name = socket.gethostname()
         config = NodeConfig(
-            name=name, listen=f"{name}:7400", http="off", data="/host", gossip_s=0, lease_s=10
+            name=name, listen=f"{name}:7400", data="/host", gossip_s=0, lease_s=10, **self.settings(name)
         )
         if not Path("/host").exists():
             directory = config.certificate_directory(app.name)
@@ -85,7 +89,7 @@ class Cluster:
             yield config, replace(ports, wire=wire, credentials=credentials)
 
     async def _node(self) -> None:
-        async with self._host() as (config, ports):
+        async with self.host() as (config, ports):
             started, copied = False, None
             while True:
                 if config.name in ISSUERS and copied is not self.authority:
@@ -111,7 +115,7 @@ class Cluster:
                     self.failures.append(f"at {self.world.time:.0f} s: {error}")
                     await asyncio.sleep(1)
 
-        async with self._host() as (config, ports), connect(app, config=config, ports=ports):
+        async with self.host() as (config, ports), connect(app, config=config, ports=ports):
             await asyncio.gather(*(keep_calling(stream=not n) for n in range(4)))
 
     async def roll(self) -> None:

@@ -1,0 +1,39 @@
+"""The attacks of the threat model against a simulated cluster whose certificates rotate."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from attack_scenarios import MUTANTS
+
+from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+
+pytestmark = pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp")
+
+
+def universe(seed: int, scenario: str, *arguments: object) -> Any:
+    file = Path(__file__).with_name("attack_scenarios.py")
+    target = Target(f"{file}:{scenario}", arguments or None, tuple(sys.path))
+    (result,) = explore_pinned(target, [Request(seed=seed)], jobs=1)
+    return result
+
+
+@pytest.mark.parametrize(("seed", "faults"), [(0, False), (1, True), (2, True)])
+def test_the_attacker_gains_nothing(seed: int, faults: bool) -> None:
+    result = universe(seed, "siege", faults)
+    assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
+
+
+def test_without_tls_the_attacks_succeed() -> None:
+    result = universe(0, "siege_without_tls")
+    assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_missing_defence_is_found(mutant: str) -> None:
+    result = universe(0, "siege", False, mutant)
+    assert result.verdict is Verdict.VIOLATED, f"{result.message}\n{result.detail}"
+    assert mutant in result.message
