@@ -162,7 +162,8 @@ async def sink(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "websocket.accept"})
         await receive()
     else:
-        await send({"type": "http.response.start", "status": 204, "headers": []})
+        status = 405 if scope["method"] == "CONNECT" else 204  # Success would open a tunnel.
+        await send({"type": "http.response.start", "status": status, "headers": []})
         await send({"type": "http.response.body"})
 
 
@@ -176,14 +177,17 @@ class Httptools:
             self.parser.feed_data(data)
 
     def on_message_begin(self) -> None:
-        self.scope, self.body = {"type": "http", "headers": []}, b""
+        self.scope, self.headers, self.body = {"type": "http"}, list[Any](), b""
 
     def on_url(self, target: bytes) -> None:
         url = httptools.parse_url(target)
         self.scope |= {"path": unquote(url.path), "raw_path": url.path, "query_string": url.query or b""}
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.scope["headers"].append((name.lower(), value))
+        self.headers.append((name.lower(), value))
+
+    def on_headers_complete(self) -> None:
+        self.scope["headers"] = self.headers.copy()  # Trailers arrive at `on_header` too.
 
     def on_body(self, part: bytes) -> None:
         self.body += part
@@ -215,16 +219,16 @@ async def fuzz_requests(app: Any, inputs: int, seed: int, caplog: pytest.LogCapt
         for client in clients:
             theirs = Httptools(client.data).requests
             for (our, parts), (their, body) in zip(client.seen, theirs, strict=False):
-                assert meaning(our) == meaning(their), client
+                assert meaning(our) == meaning(their), repr(client)
                 if any(part.get("more_body") is False for part in parts):
-                    assert b"".join(part.get("body", b"") for part in parts) == body, client
+                    assert b"".join(part.get("body", b"") for part in parts) == body, repr(client)
                 counts["compared"] += 1
-            assert b"HTTP/1.1 500 Internal" not in client.written, client
+            assert b"HTTP/1.1 500 Internal" not in client.written, repr(client)
             counts[client.written[9:12].decode() or "incomplete"] += 1
             if app is not sink:
-                assert 500 not in [await as_under_uvicorn(app, *each) for each in theirs], client
-                assert not app.running, client
-        assert not caplog.records, clients
+                assert 500 not in [await as_under_uvicorn(app, *each) for each in theirs], repr(client)
+                assert not app.running, repr(client)
+        assert not caplog.records, "\n".join(map(repr, clients))
     print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
     if min(counts["compared"], counts["200"] + counts["204"], counts["400"]) < inputs / 100:
         raise RuntimeError(f"the inputs do not reach the code: {counts}")
@@ -240,7 +244,9 @@ async def as_under_uvicorn(gateway: Any, scope: Any, body: bytes) -> int:
 def masked(frame: Frame) -> bytes:
     """Return a frame as a client sends it. The mask is zero, so that a seed repeats a run."""
     plain = frame.serialize(mask=False)
-    return bytes([plain[0], plain[1] | 0x80]) + plain[2 : len(plain) - len(frame.data)] + bytes(4) + frame.data
+    return (
+        bytes([plain[0], plain[1] | 0x80]) + plain[2 : len(plain) - len(frame.data)] + bytes(4) + frame.data
+    )
 
 
 def read_frames(side: Side, data: bytes) -> tuple[list[Any], Exception | None]:
@@ -258,13 +264,13 @@ async def fuzz_frames(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) 
         client = Client(REQUESTS[-1] + data, rng)
         await client.converse(sink)
         answers, error = read_frames(Side.CLIENT, client.written.partition(b"\r\n\r\n")[2])
-        assert error is None, client
-        assert not caplog.records, client
+        assert error is None, repr(client)
+        assert not caplog.records, repr(client)
         sent, error = read_frames(Side.SERVER, data)
         pings = [each.data for each in sent if each.opcode is Opcode.PING]
         pongs = [each.data for each in answers if each.opcode is Opcode.PONG]
-        assert pongs == (pings[: len(pongs)] if client.closed else pings), client
-        assert client.closed or not (error or any(each.opcode is Opcode.CLOSE for each in sent)), client
+        assert pongs == (pings[: len(pongs)] if client.closed else pings), repr(client)
+        assert client.closed or not (error or any(each.opcode is Opcode.CLOSE for each in sent)), repr(client)
         counts.update(pongs=len(pongs), closed=client.closed, open=not client.closed)
     print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
     if min(counts.values()) < inputs / 100:
