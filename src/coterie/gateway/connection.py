@@ -20,6 +20,7 @@ from ..errors import Overloaded
 from ..forks import own_descriptor, return_to_children
 from .app import Gateway
 from .exchange import DRAINS, PEER, TOPICS, ResponseHeaders
+from .floods import host_of
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
 from .request import Message, Scope
 
@@ -81,15 +82,24 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._descriptor = own_descriptor(transport)
         shared, most = self.shared, self.shared.config.max_connections
         shared.open.add(self)
+        host = host_of(transport)
         if len(shared.open) > most:
             shared.refused += 1
-            self._excess = True
-            if len(shared.open) > most * _ABORT_BEYOND:
+            if shared.repeats.admit("full", asyncio.get_running_loop().time()):
+                _log.warning("the gateway refuses connections: %s exceeded max_connections (%d)", host, most)
+            if (silent := shared.silent.evict(for_host=host)) is not None:
+                silent.transport.abort()
+            elif len(shared.open) > most * _ABORT_BEYOND:
                 self.transport.abort()
+                return
+            else:
+                self._excess = True
+        shared.silent.add(self, host)
 
     def connection_lost(self, exc: Exception | None) -> None:
         return_to_children(self._descriptor)
         self.shared.open.discard(self)
+        self.shared.silent.discard(self)
         self.shared.changed.set()
         self.writable.set()
         if self._request is not None:
@@ -159,6 +169,8 @@ class HttpConnection(asyncio.BufferedProtocol):
                 "there are too many connections", hint="try again later, or keep fewer connections open"
             )
         scope = _scope(head)
+        if self._request is None:
+            self.shared.silent.discard(self)
         scope[PEER] = self._peer
         self._request = _Upgrade(self, scope, head) if _wants_websocket(scope) else _Request(self, scope)
         task = asyncio.create_task(self._request.run(self.shared.app))

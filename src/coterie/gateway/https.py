@@ -15,6 +15,7 @@ from ..background import cancel_and_wait
 from ..errors import InvalidConfiguration
 from ..repeats import Repeats
 from .config import GatewayConfig
+from .floods import SilentConnections, host_of
 
 __all__ = ["Https"]
 
@@ -29,8 +30,8 @@ class Https(asyncio.Protocol):
     def __init__(self, config: GatewayConfig, connection: Callable[[], asyncio.BaseProtocol]) -> None:
         self._config = config
         self._connection = connection
-        self._handshakes: dict[asyncio.Task[None], None] = {}
         self._repeats = Repeats()
+        self._handshakes = SilentConnections[asyncio.Task[None]]()
         self._files = self._stat()
         self._context = self._load()
 
@@ -64,21 +65,22 @@ class Https(asyncio.Protocol):
         return context
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        host = host_of(transport)
         try:
             accepted: socket.socket = transport.get_extra_info("socket").dup()
         except OSError:  # There are no descriptors left.
             return
         finally:
             cast("asyncio.Transport", transport).abort()  # The duplicate keeps the connection open.
-        if len(self._handshakes) >= _MAX_HANDSHAKES:  # Silent clients make room for those that speak.
-            oldest = next(iter(self._handshakes))
-            del self._handshakes[oldest]
+        if len(self._handshakes.hosts) >= _MAX_HANDSHAKES and (oldest := self._handshakes.evict()):
+            if self._repeats.admit("full", oldest.get_loop().time()):
+                _log.warning("the gateway refuses connections: too many handshakes, the latest from %s", host)
             oldest.get_loop().call_soon(oldest.cancel)  # By then it has started, and will close its socket.
-        task = asyncio.create_task(self._handshake(accepted))
-        self._handshakes[task] = None
-        task.add_done_callback(lambda _: self._handshakes.pop(task, None))
+        task = asyncio.create_task(self._handshake(accepted, host))
+        self._handshakes.add(task, host)
+        task.add_done_callback(self._handshakes.discard)
 
-    async def _handshake(self, accepted: socket.socket) -> None:
+    async def _handshake(self, accepted: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
         try:
             await loop.connect_accepted_socket(
@@ -91,11 +93,11 @@ class Https(asyncio.Protocol):
         except ssl.SSLError as error:
             reason = str(getattr(error, "verify_message", None) or getattr(error, "reason", "unknown"))
             if self._repeats.admit(reason, loop.time()):
-                _log.warning("an HTTPS handshake failed (logged once a minute): %s", reason)
+                _log.warning("an HTTPS handshake failed (from %s; logged once a minute): %s", host, reason)
         except OSError:
             return  # The client left or stayed silent.
 
     async def close(self) -> None:
         """End the handshakes under way."""
         await asyncio.sleep(0)  # A task that is cancelled before it starts would not close its socket.
-        await cancel_and_wait(tuple(self._handshakes))
+        await cancel_and_wait(tuple(self._handshakes.hosts))

@@ -21,12 +21,14 @@ from ..errors import InvalidConfiguration
 from ..forks import keep_from_children, return_to_children
 from ..ports import Clock
 from ..ports.usage import Usage
+from ..repeats import Repeats
 from ..runtime import Runtime
 from ..runtime.addresses import is_loopback
 from ..telemetry import Family, counters, gauge
 from .app import Gateway
 from .backend import Backend
 from .config import LOOPBACK_HOSTS, GatewayConfig
+from .floods import SilentConnections
 
 if TYPE_CHECKING:
     from .connection import HttpConnection
@@ -50,6 +52,8 @@ class Connections:
         self.config = config
         self.app = app
         self.open: set[HttpConnection] = set()
+        self.silent: SilentConnections[HttpConnection] = SilentConnections()
+        self.repeats: Repeats = Repeats()
         self.tasks: set[asyncio.Task[None]] = set()
         self.changed: asyncio.Event = asyncio.Event()
         """Set when a connection is lost."""

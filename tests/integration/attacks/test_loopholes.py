@@ -196,9 +196,7 @@ async def test_an_older_node_neither_takes_a_user_s_run_nor_strips_its_principal
         store = connection.runtime.ports.store
         (entry,) = (await store.scan("notes/workflow/run/")).entries
         head = msgspec.msgpack.decode(entry.value)
-        with pytest.raises(
-            InvalidArgument, match="patches"
-        ):  # An older node asks this first.
+        with pytest.raises(InvalidArgument, match="patches"):  # An older node asks this first.
             report.check(head["arguments"], head["patches"])
         del head["principal"]  # What it does when it signals, cancels or retries one.
         await store.commit(Commit((Put(entry.key, msgspec.msgpack.encode(head)),)))
