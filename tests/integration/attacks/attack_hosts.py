@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,13 +14,13 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from coterie.testing.lab.linux import entered
 from coterie.testing.lab.namespaces import Namespaces
 
-PORT = 7400
-PROGRAM = str(Path(__file__).with_name("vault.py"))
+PORT, HTTP_PORT = 7400, 8443
 KEY = "cluster1_" + "5" * 64
 SLOW = pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp", "src/coterie/node")
 
@@ -31,6 +32,7 @@ class Hosts:
         self.directory = directory
         self.network = Namespaces(("one", "two", "client", "attacker"))
         self.settings = {"engine": f"sqlite:///{directory}/vault.db", "http": "off", "lease_s": "120"}
+        self.program = str(Path(__file__).with_name("vault.py"))
         self.overheard = bytearray()
         self._stack = stack
 
@@ -55,12 +57,12 @@ class Hosts:
 
     async def coterie(self, host: str, command: str, *words: str, **settings: str) -> Any:
         """Run a command on the program, and return its result or its error."""
-        process = self._start(host, *command.split(), PROGRAM, *words, **settings)
+        process = self._start(host, *command.split(), self.program, *words, **settings)
         return json.loads((await asyncio.to_thread(process.communicate))[0])
 
     async def node(self, host: str, **settings: str) -> subprocess.Popen[str]:
         listen = f"{self.network.address(host)}:{PORT}"
-        process = self._start(host, "run", PROGRAM, "--until-eof", name=host, listen=listen, **settings)
+        process = self._start(host, "run", self.program, "--until-eof", name=host, listen=listen, **settings)
         line = await asyncio.to_thread(process.stdout.readline)
         assert '"ready"' in line, line + self.log(host)
         return process
@@ -83,17 +85,35 @@ class Hosts:
         with entered(self.network.of(host)):
             subprocess.run(command.split(), check=True)
 
+    async def http(self, source: str, target: str, tls: ssl.SSLContext | bool = False) -> httpx.AsyncClient:
+        """Return an HTTP client on the host `source`. A Unix socket carries its bytes into the namespace."""
+
+        async def forward(client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+            self._stack.callback(_hang_up, to_client)
+            node, to_node = await self.connect(target, HTTP_PORT, source)
+            await asyncio.gather(_pump(client, to_node, bytes), _pump(node, to_client, bytes))
+
+        path = f"\0coterie-{os.urandom(8).hex()}"
+        self._stack.callback((await asyncio.start_unix_server(forward, path)).close)
+        url = f"{'https' if tls else 'http'}://{self.network.address(target)}:{HTTP_PORT}"
+        transport = httpx.AsyncHTTPTransport(uds=path, verify=tls)
+        return await self._stack.enter_async_context(
+            httpx.AsyncClient(base_url=url, transport=transport, timeout=60)
+        )
+
     # What the attacker can do
 
-    def socket(self) -> socket.socket:
-        with entered(self.network.of("attacker")):
+    def socket(self, host: str = "attacker") -> socket.socket:
+        with entered(self.network.of(host)):
             made = socket.socket()
         made.setblocking(False)
         return made
 
-    async def connect(self, host: str, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        sock = self.socket()
-        await asyncio.get_running_loop().sock_connect(sock, (self.network.address(host), PORT))
+    async def connect(
+        self, host: str, port: int = PORT, source: str = "attacker", **options: Any
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        sock = self.socket(source)
+        await asyncio.get_running_loop().sock_connect(sock, (self.network.address(host), port))
         reader, writer = await asyncio.open_connection(sock=sock, **options)
         self._stack.callback(_hang_up, writer)
         return reader, writer

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import httpx
-import pytest
-from mutation import mutate
+from mutation import fails_with_mutant as fails_with_mutant  # noqa: PLC0414
 
 from coterie import ANYONE, App, Role, allow, principal
 from coterie.node import Node, NodeConfig
@@ -68,14 +67,3 @@ async def audited(node: Node) -> list[tuple[str, str, str, int]]:
     await block.leave()
     links = [link async for _, link in block.audit.newest_first()]
     return [(each.who, each.action, each.detail, each.count) for link in links[::-1] for each in link.events]
-
-
-@contextmanager
-def fails_with_mutant(function: Any, old: str, new: str) -> Iterator[None]:
-    original = function.__code__
-    mutate(function, old, new)
-    try:
-        with pytest.raises((AssertionError, pytest.fail.Exception)):
-            yield
-    finally:
-        function.__code__ = original

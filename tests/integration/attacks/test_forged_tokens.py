@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
-import json
 import random
 import shutil
 import ssl
 import time
-from base64 import urlsafe_b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -18,11 +15,9 @@ from typing import Any
 import httpx
 import pytest
 import uvloop
-from aiohttp import web as server
 from aiohttp.test_utils import RawTestServer
 from guarded_shop import audited, bearer, fails_with_mutant, served
-from joserfc import jwt
-from joserfc.jwk import ECKey
+from identity_provider import NEW, OLD, Provider, forgeries
 
 from coterie import Principal
 from coterie.errors import InvalidConfiguration
@@ -32,30 +27,6 @@ from coterie.gateway.oidc import Issuer
 from coterie.gateway.tickets import Ticket
 from coterie.security.api_keys import ApiKeys
 from coterie.testing.lab.tls import make_certificates
-
-OLD, NEW, FOREIGN = (ECKey.generate_key("P-256", {"kid": kid}) for kid in ("old", "new", "old"))
-
-
-class Provider:
-    """Publishes keys and signs tokens. It is also the clock by which the gateway judges them."""
-
-    url = ""
-
-    def __init__(self) -> None:
-        self.keys, self.fetches, self.now = [OLD], 0, time.time()
-        self.time = self.monotonic = lambda: self.now
-
-    async def answer(self, request: server.BaseRequest) -> server.Response:
-        if request.path != "/keys":
-            return server.json_response({"issuer": self.url, "jwks_uri": f"{self.url}keys"})
-        self.fetches += 1
-        keys = [key.as_dict(private=False) for key in self.keys]
-        return server.json_response({"keys": keys}, status=200 if keys else 503)
-
-    def token(self, key: ECKey = OLD, header: Any = (), **changed: Any) -> str:
-        claims = {"iss": self.url, "aud": "shop", "sub": "ada", "exp": self.now + 1e6, **changed}
-        present = {name: value for name, value in claims.items() if value is not None}
-        return jwt.encode({"alg": "ES256", "kid": key.kid, **dict(header)}, present, key)
 
 
 @asynccontextmanager
@@ -68,38 +39,10 @@ async def trusting(**options: str) -> AsyncIterator[Any]:
             yield provider, node, lambda token: web.post("/Shop/buy", headers=bearer(token))
 
 
-def part(value: Any) -> str:
-    return (
-        urlsafe_b64encode(value if isinstance(value, bytes) else json.dumps(value).encode())
-        .decode()
-        .strip("=")
-    )
-
-
 async def test_each_forgery_is_refused_with_its_reason() -> None:
     async with trusting() as (provider, _, buy):
         token = provider.token
-        head, claims, signature = token().split(".")
-        confused = f"{part({'alg': 'HS256', 'kid': 'old'})}.{claims}"
-        mac = hmac.digest(OLD.as_pem(private=False), confused.encode(), "sha256")
-        for forged, reason in [
-            (f"{part({'alg': 'none', 'kid': 'old'})}.{claims}.", "algorithm"),
-            (f"{confused}.{part(mac)}", "algorithm"),
-            (f"{head}.{token(sub='boss').split('.')[1]}.{signature}", "wrong signature"),
-            (f"{head}.{claims}.{part(bytes(64))}", "wrong signature"),
-            (token(FOREIGN, {"jwk": FOREIGN.as_dict(private=False)}), "wrong signature"),
-            (token(NEW), "does not publish"),
-            (token(aud="shopping"), "another audience"),
-            (token(iss="https://evil.example"), "another issuer"),
-            (token(aud=None), "lacks"),
-            (token(exp=None), "lacks"),
-            (token(exp=float("nan")), "invalid claim"),
-            (token(exp=provider.now - 3600), "expired"),
-            (token(nbf=provider.now + 3600), "clock"),
-            (token(sub=None), "'sub'"),
-            (f"{part([])}.{claims}.{signature}", "malformed"),
-            ("a.b", "malformed"),
-        ]:
+        for forged, reason in forgeries(provider):
             answer = await buy(forged)
             assert answer.status_code == 401, reason
             assert reason in answer.json()["detail"]

@@ -1,0 +1,30 @@
+"""A program with rules, tenants, encryption and an export, for hosts that are attacked over HTTPS."""
+
+from coterie import App, EncryptionKeys, Quota, Role, allow, principal
+
+app = App("bank")
+CUSTOMER = app.grant(Role("customer"), to=["user:ada", "service:*", "cert:localhost", "app:web"])
+app.tenants(Quota(stored_bytes=10_000), flooder=Quota(calls_per_s=0.0001, burst=5))
+keys = EncryptionKeys("k" * 32)
+boxes = app.map("boxes", str, per_tenant=True, write=CUSTOMER, encrypt=keys)
+visits = app.topic(
+    "visits", str, partitions=1, per_tenant=True, publish=CUSTOMER, subscribe=CUSTOMER, encrypt=keys
+)
+
+
+@app.service(export="1.0")
+class Bank:
+    @allow(CUSTOMER)
+    async def who(self) -> str:
+        return str(principal())
+
+    @allow(CUSTOMER)
+    async def put(self, key: str, what: str) -> None:
+        await boxes.put(key, what)
+        await visits.publish(what)
+
+    @allow(CUSTOMER)
+    async def all(self) -> dict[str, str]:
+        return {item.key: item.value async for item in boxes.scan()}
+
+    async def private(self) -> None: ...
