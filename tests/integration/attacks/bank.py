@@ -1,6 +1,6 @@
 """A program with rules, tenants, encryption and an export, for hosts that are attacked over HTTPS."""
 
-from coterie import App, EncryptionKeys, Quota, Role, allow, principal
+from coterie import App, EncryptionKeys, Quota, Role, allow, idempotent, principal
 
 app = App("bank")
 CUSTOMER = app.grant(Role("customer"), to=["user:ada", "service:*", "cert:localhost", "app:web"])
@@ -10,6 +10,11 @@ boxes = app.map("boxes", str, per_tenant=True, write=CUSTOMER, encrypt=keys)
 visits = app.topic(
     "visits", str, partitions=1, per_tenant=True, publish=CUSTOMER, subscribe=CUSTOMER, encrypt=keys
 )
+
+
+@app.workflow(allow=CUSTOMER, per_tenant=True)
+async def order(what: str) -> str:
+    return what
 
 
 @app.service(export="1.0")
@@ -26,5 +31,10 @@ class Bank:
     @allow(CUSTOMER)
     async def all(self) -> dict[str, str]:
         return {item.key: item.value async for item in boxes.scan()}
+
+    @allow(CUSTOMER)
+    @idempotent
+    async def order(self, what: str) -> str:
+        return await (await order.start(what, id="first")).result()
 
     async def private(self) -> None: ...

@@ -89,7 +89,10 @@ class Site:
 
     async def call(self, tenant: str, method: str, **arguments: str) -> httpx.Response:
         web = self.honest if tenant == "acme" else self.attacker
-        return await web.post(f"/Bank/{method}", json=arguments, headers=bearer(await self.key(tenant)))
+        headers = bearer(await self.key(tenant)) | {"Coterie-Timeout": "60"}
+        if method == "order":
+            headers["Idempotency-Key"] = "first"
+        return await web.post(f"/Bank/{method}", json=arguments, headers=headers)
 
     async def logged(self, text: str) -> int:
         """Wait until the node has logged `text`, and return how often it has."""
@@ -158,6 +161,8 @@ async def test_a_greedy_tenant(site: Site) -> None:
         assert (await site.call(evil, "all")).json() == {}
         for key in ("plan", "x/plan", "../acme/x/plan"):
             await site.call(evil, "put", key=key, what="lead")
+    for tenant in ("evil", "acme", "acm"):  # All use the same idempotency key and the same run id.
+        assert (await site.call(tenant, "order", what=tenant)).json() == tenant
     headers = bearer(await site.key("evil"))
     async with site.attacker.stream("GET", "/topics/visits?start=earliest", headers=headers) as stream:
         assert "lead" in await anext(line async for line in stream.aiter_lines() if "value" in line)

@@ -103,6 +103,14 @@ async def test_two_issuers_count_the_uses_of_a_token_together(site: Site) -> Non
     assert sorted(map(str, results)) == ["None"] * 3 + ["the CA refused: the token is used up"] * 7
 
 
+async def test_the_issuer_logs_a_refusal_once(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    await site.enrollment.deny("spiffe://coterie/app/shop/node/stolen")
+    for _ in range(3):
+        with pytest.raises(PermissionDenied):
+            await site.enrollment.renew(site.issue("stolen"))
+    assert caplog.text.count("stolen was revoked") == 1
+
+
 async def test_bad_tokens(site: Site) -> None:
     await site.store.commit(Commit(puts=(Put("shop/ca/request/junk", b"\xc1"),)))
     good = await site.token()

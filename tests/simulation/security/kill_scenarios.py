@@ -100,6 +100,8 @@ async def joining(world: World, engine: StandIn, victim: str) -> Killer:
                 ]
                 ends[socket.gethostname()] = "joined"
 
+    async with opened(engine, app) as runtime:
+        await Enrollment(runtime).register(token.claims)
     killer = Killer(engine, victim)
     await world.start("issuer", issuer)
     for name in ("host", "thief"):

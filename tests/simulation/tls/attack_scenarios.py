@@ -170,7 +170,7 @@ class Siege(Cluster):
         for channel in itertools.cycle([wire.connect(f"{node}:7400") for node in NODES]):
             with suppress(CoterieError, Failure):
                 await deposit(channel, kind)
-            await asyncio.sleep(6)
+            await asyncio.sleep(6 if kind in self.expected else 30)
 
     async def abuse_http(self) -> None:
         while True:
@@ -221,7 +221,7 @@ async def post(node: str, key: str, what: str) -> bytes:
 MUTANTS = {  # By what the oracle must report.
     "'expired' was executed": (NodeCredentials.out_of_date, "now > certificate.not_after", "False"),
     "'premature' was executed": (NodeCredentials.out_of_date, "now < certificate.not_before", "False"),
-    "'other-app' was executed": (NodeCredentials.check, "name != self.identity", "False"),
+    "'other-app' was executed": (NodeCredentials.check, "self._accepted", "'*'"),
     "'stolen' was executed": (TlsStream.check, "self.credentials.check(self.peer)", "pass"),
     "which was for": (NodeCredentials.check, "if expected and", "if False and"),
     "'forged' was executed": (ApiKeys.verify, "_digest(text)", "key.digest"),
@@ -278,7 +278,7 @@ async def siege_without_tls(world: World) -> None:
     await cluster.start()
     await world.start("honest", cluster.honest)
     cluster.tampering = True
-    await asyncio.sleep(4 * LIFETIME_S)
+    await asyncio.sleep(LIFETIME_S)
     assert SECRET.encode() in b"".join(cluster.overheard)
     assert any(count not in cluster.expected.get(what, ()) for what, count in executed.items())
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -23,6 +24,7 @@ import msgspec
 
 from ...errors import Conflict, InvalidArgument, LeaseLost, NotFound, PermissionDenied, Unavailable
 from ...ports.store import Batch, Check, Commit, Put, version_of
+from ...repeats import Repeats
 from ...runtime import Runtime
 from ...runtime.reading import read_all
 from ..audit import AuditLog
@@ -32,6 +34,7 @@ from .credentials import FileCredentials, node_identity, utc
 
 __all__ = ["Enrollment", "TokenRecord", "Trust"]
 
+_log = logging.getLogger("coterie.tls")
 _encode = msgspec.msgpack.encode
 _GRACE_S = 7 * 86400.0
 """How long after its expiry a certificate can still be renewed."""
@@ -104,6 +107,7 @@ class Enrollment:
     def __init__(self, runtime: Runtime) -> None:
         self.runtime: Runtime = runtime
         self.audit: AuditLog = AuditLog(runtime)
+        self._refusals = Repeats()
         self._store = runtime.ports.store
         self._app = runtime.app.name
         self._prefix = f"{self._app}/ca/"
@@ -219,6 +223,8 @@ class Enrollment:
                 answer, use = _Answer(refusal.message), Commit()
             except (ValueError, msgspec.DecodeError):
                 answer, use = _Answer("the request is malformed"), Commit()
+            if answer.refusal and self._refusals.admit(answer.refusal, self._clock.monotonic()):
+                _log.warning("the CA refused a certificate (logged once a minute): %s", answer.refusal)
             puts = (Put(f"{self._prefix}answer/{id_}", _encode(answer), entry.lease), *use.puts)
             with suppress(Conflict, LeaseLost):
                 await self._store.commit(Commit(puts, (key,), (Check(key, entry.version), *use.checks)))
