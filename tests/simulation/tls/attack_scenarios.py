@@ -188,15 +188,15 @@ class Siege(Cluster):
     async def judge_for(self, seconds: int) -> None:
         for _ in range(seconds // 10):
             await asyncio.sleep(10)
+            for what in {**executed, **self.expected}:
+                if executed[what] not in self.expected.get(what, range(1)):
+                    raise Violation(f"{what!r} was executed {executed[what]} times")
             if SECRET.encode() in b"".join(self.overheard):
                 raise Violation("the attacker has read a secret")
             if any(SECRET.encode() in each.value for each in await read_all(self.engine.memory.store, "")):
                 raise Violation("the engine holds a secret in plaintext")
             if self.wrong_answers:
                 raise Violation(self.wrong_answers[0])
-            for what in {**executed, **self.expected}:
-                if executed[what] not in self.expected.get(what, range(1)):
-                    raise Violation(f"{what!r} was executed {executed[what]} times")
 
 
 async def deposit(channel: Any, what: str) -> Any:
