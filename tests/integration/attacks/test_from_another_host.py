@@ -19,14 +19,14 @@ import pytest
 from aiohttp import web as server
 from attack_hosts import HTTP_PORT, PORT, Hosts
 from guarded_shop import bearer
-from identity_provider import Provider, forgeries
+from identity_provider import NEW, Provider, forgeries
 
 from coterie import App, EncryptionKeys, PermissionDenied, Principal, acting_as, as_tenant
 from coterie.engines.system import SystemEntropy
 from coterie.errors import CorruptData
 from coterie.gateway.tickets import Ticket
 from coterie.node import NodeConfig
-from coterie.ports.store import Commit
+from coterie.ports.store import Commit, Put
 from coterie.ports.wire import Failure
 from coterie.runtime import Runtime
 from coterie.security.api_keys import ApiKeys
@@ -141,6 +141,12 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
     assert await site.logged("HTTPS handshake failed") == 1
     assert await site.logged("another audience") <= 2  # The second line counts the repeats of a minute.
 
+    old, site.provider.keys = site.provider.token(), [NEW]
+    assert (await who(old)).is_success
+    while not (await who(site.provider.token(NEW))).is_success:
+        await asyncio.sleep(1)  # The node fetches keys at most every 30 s.
+    assert "does not publish" in (await who(old)).json()["detail"]
+
 
 async def test_a_page_of_another_site(site: Site) -> None:
     link = await ApiKeys(site.operator, "login link").create(Principal("user", "ada"), 600)
@@ -209,8 +215,11 @@ async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
         with as_tenant("acme"), pytest.raises(CorruptData, match="does not have"):
             await boxes.get("lovelace")
 
+    store = site.operator.ports.store
+    await store.commit(Commit((Put("bank/map/boxes/acme/lovelace", b"\xa4lead"),)))
+    assert (await site.call("acme", "all")).json()["code"] == CorruptData.code
+
     await hosts.coterie("attacker", "api-keys create", "backdoor", "--role", "customer")
     await site.logged("name=backdoor")
-    store = site.operator.ports.store
     await store.commit(Commit(deletes=tuple(each.key for each in (await store.scan("bank/audit/")).entries)))
     await site.logged("tampered with")

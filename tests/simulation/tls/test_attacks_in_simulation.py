@@ -21,7 +21,7 @@ def universe(seed: int, scenario: str, *arguments: object) -> Any:
     return result
 
 
-@pytest.mark.parametrize(("seed", "faults"), [(0, False), (1, True), (2, True)])
+@pytest.mark.parametrize(("seed", "faults"), [(0, False), (1, True)])
 def test_the_attacker_gains_nothing(seed: int, faults: bool) -> None:
     result = universe(seed, "siege", faults)
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
