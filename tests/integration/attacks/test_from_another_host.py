@@ -217,7 +217,7 @@ async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
 
     store = site.operator.ports.store
     await store.commit(Commit((Put("bank/map/boxes/acme/lovelace", b"\xa4lead"),)))
-    assert (await site.call("acme", "all")).json()["code"] == CorruptData.code
+    assert (await site.call("acme", "all")).json() == {}  # A scan skips what it cannot read.
 
     await hosts.coterie("attacker", "api-keys create", "backdoor", "--role", "customer")
     await site.logged("name=backdoor")

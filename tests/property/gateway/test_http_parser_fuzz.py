@@ -266,11 +266,14 @@ async def fuzz_frames(inputs: int, seed: int, caplog: pytest.LogCaptureFixture) 
         answers, error = read_frames(Side.CLIENT, client.written.partition(b"\r\n\r\n")[2])
         assert error is None, repr(client)
         assert not caplog.records, repr(client)
-        sent, error = read_frames(Side.SERVER, data)
+        sent, _ = read_frames(Side.SERVER, data)
         pings = [each.data for each in sent if each.opcode is Opcode.PING]
         pongs = [each.data for each in answers if each.opcode is Opcode.PONG]
         assert pongs == (pings[: len(pongs)] if client.closed else pings), repr(client)
-        assert client.closed or not (error or any(each.opcode is Opcode.CLOSE for each in sent)), repr(client)
+        if not client.closed:
+            assert all(each.opcode is not Opcode.CLOSE for each in sent), repr(client)
+            # The server may wait for the rest of a bad header, which has up to 14 bytes.
+            assert read_frames(Side.SERVER, data[:-14])[1] is None, repr(client)
         counts.update(pongs=len(pongs), closed=client.closed, open=not client.closed)
     print(f"COTERIE_FUZZ_SEED={seed}: {inputs} inputs: {counts}")
     if min(counts.values()) < inputs / 100:
