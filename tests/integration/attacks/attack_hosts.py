@@ -81,6 +81,13 @@ class Hosts:
     def log(self, host: str) -> str:
         return (self.directory / host / "log").read_text()
 
+    async def logged(self, host: str, text: str) -> int:
+        """Wait until a host has logged `text`, and return how often it has."""
+        async with asyncio.timeout(120):
+            while text not in self.log(host):
+                await asyncio.sleep(0.05)
+        return self.log(host).count(text)
+
     def run(self, host: str, command: str) -> None:
         with entered(self.network.of(host)):
             subprocess.run(command.split(), check=True)

@@ -94,12 +94,6 @@ class Site:
             headers["Idempotency-Key"] = "first"
         return await web.post(f"/Bank/{method}", json=arguments, headers=headers)
 
-    async def logged(self, text: str) -> int:
-        """Wait until the node has logged `text`, and return how often it has."""
-        while text not in self.hosts.log("one"):
-            await asyncio.sleep(0.05)
-        return self.hosts.log("one").count(text)
-
 
 @pytest.fixture
 async def site(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
@@ -138,8 +132,10 @@ async def test_forged_old_and_foreign_credentials(site: Site, tmp_path: Path) ->
         with pytest.raises((httpx.TransportError, ssl.SSLError)):
             await impostor.post("/Bank/who")
     assert (await site.honest.post("/Bank/who")).json() == "cert:localhost"
-    assert await site.logged("HTTPS handshake failed") == 1
-    assert await site.logged("another audience") <= 2  # The second line counts the repeats of a minute.
+    assert await site.hosts.logged("one", "HTTPS handshake failed") == 1
+    assert (
+        await site.hosts.logged("one", "another audience") <= 2
+    )  # The second line counts the repeats of a minute.
 
     old, site.provider.keys = site.provider.token(), [NEW]
     assert (await who(old)).is_success
@@ -176,7 +172,7 @@ async def test_a_greedy_tenant(site: Site) -> None:
     flood = await asyncio.gather(*(site.call("flooder", "who") for _ in range(40)), site.call("acme", "who"))
     assert Counter(each.status_code for each in flood[:-1]) == {200: 5, 429: 35}
     assert flood[-1].status_code == 200
-    assert await site.logged("has reached its quota") == 1
+    assert await site.hosts.logged("one", "has reached its quota") == 1
 
     for number in range(30):
         await site.call("hoarder", "put", key=str(number), what="x" * 1000)
@@ -220,6 +216,6 @@ async def test_a_stolen_backup_and_wiped_traces(site: Site) -> None:
     assert (await site.call("acme", "all")).json() == {}  # A scan skips what it cannot read.
 
     await hosts.coterie("attacker", "api-keys create", "backdoor", "--role", "customer")
-    await site.logged("name=backdoor")
+    await site.hosts.logged("one", "name=backdoor")
     await store.commit(Commit(deletes=tuple(each.key for each in (await store.scan("bank/audit/")).entries)))
-    await site.logged("tampered with")
+    await site.hosts.logged("one", "tampered with")

@@ -31,7 +31,7 @@ async def test_a_recording_can_be_neither_read_nor_replayed(hosts: Hosts) -> Non
     writer.write(bytes(hosts.overheard))
     with suppress(ConnectionError):
         await reader.read()
-    assert "changed, injected or replayed" in hosts.log("one")
+    await hosts.logged("one", "changed, injected or replayed")
     assert await hosts.deposit("silver") == [GOLD, "silver"]
 
 

@@ -51,7 +51,7 @@ async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) ->
     await intrude(hosts, admitted)
     assert not admitted.is_set()
     assert await hosts.deposit("gold") == ["gold"]
-    assert "certificate has expired" in hosts.log("one")
+    await hosts.logged("one", "certificate has expired")
 
 
 async def test_a_stolen_token_allows_no_more_than_it_says(hosts: Hosts) -> None:
