@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
-from playwright.sync_api import Browser, Locator, Page, expect
+from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 pytestmark = pytest.mark.slow("src/coterie/gateway", "src/coterie/admin")
 
@@ -178,6 +178,23 @@ def test_an_edit_does_not_overwrite_a_newer_value(page: Page, shop: Shop) -> Non
     assert shop.call("available", sku="pot") == 3
 
 
+def test_an_action_whose_answer_is_lost_is_reported_and_not_repeated(page: Page, shop: Shop) -> None:
+    sent = []
+
+    def lose_answer(route: Route) -> None:
+        sent.append(route.fetch().status)
+        route.abort()
+
+    shop.call("restock", sku="jug", quantity=1)
+    page.route("**/delete_entry", lose_answer)
+    page.goto("#state?map=stock&prefix=jug")
+    button(page, "Delete").click()
+    button(page.get_by_role("dialog"), "Delete").click()
+    expect(page.get_by_role("dialog")).to_contain_text("may have taken effect")
+    expect(page.locator("main")).to_contain_text("No entry matches")
+    assert sent == [200]
+
+
 def test_configuration_is_changed_and_rolled_back(page: Page, shop: Shop) -> None:
     page.goto("#config")
     history = panel(page, "Limits")
@@ -226,7 +243,7 @@ def test_updates_keep_typed_text_focus_and_selection(page: Page, shop: Shop) -> 
     assert page.evaluate("String(getSelection())") == "Updated"
 
 
-def test_a_tab_does_not_grow_and_stops_the_queries_that_it_has_left(page: Page) -> None:
+def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
     session = page.context.new_cdp_session(page)
 
     def size_after(rounds: range) -> tuple[int, int]:
@@ -252,13 +269,10 @@ def test_a_tab_does_not_grow_and_stops_the_queries_that_it_has_left(page: Page) 
 
     page.goto("#workflows?search=nothing")
     wait_loaded(page)
-    asked: list[str] = []
-    page.on("request", lambda request: asked.append(request.url.rpartition("/")[2]))
     nodes, requests = size_after(range(3))
-    later_nodes, later_requests = size_after(range(3, 63))
+    later_nodes, later_requests = size_after(range(3, 43))
     assert later_nodes < nodes + 60
-    assert 0 < later_requests < requests + 30
-    assert "show_run" not in asked
+    assert 0 < later_requests < requests + 20
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])

@@ -40,7 +40,8 @@ class Query {
   start(delayMs = 0) {
     this.stop();
     this.#abort = new AbortController();
-    this.#timer = setTimeout(() => this.#fetch(), delayMs);
+    if (delayMs) this.#timer = setTimeout(() => this.#fetch(), delayMs);
+    else this.#fetch();
   }
 
   stop() {
@@ -62,10 +63,10 @@ class Query {
     this.answer = answer;
     dispatchEvent(new Event("answer"));
     if (this.options.once && !this.answer.error) return;
-    // A cluster that answers slowly is asked less often. A refusal is audited, so it is not repeated at once.
-    const pauseMs = [401, 403].includes(this.answer.error?.status ?? 0)
-      ? Infinity
-      : 4 * (performance.now() - began);
+    const status = this.answer.error?.status;
+    // A cluster that answers slowly is asked less often, but a lost connection is tried again soon.
+    let pauseMs = status === 0 ? 0 : 4 * (performance.now() - began);
+    if (status === 401 || status === 403) pauseMs = MAX_PAUSE_MS; // Every refusal is audited.
     this.#poll(Math.max(1000 * (this.options.everyS ?? 2), Math.min(pauseMs, MAX_PAUSE_MS)));
   }
 

@@ -113,6 +113,7 @@ function draw() {
 
 /** Draw answers that arrive together only once. */
 function drawSoon() {
+  if (!find("nav")) return draw(); // The first view sends its queries without waiting for a frame.
   if (scheduled) return;
   scheduled = true;
   requestAnimationFrame(() => {
@@ -128,7 +129,11 @@ function navigate() {
     shownView = currentView();
     scrollTo(0, 0);
     find("main")?.focus({ preventScroll: true });
-  } else find("[data-detail]")?.scrollIntoView({ block: "nearest" });
+  } else {
+    const detail = find("[data-detail]");
+    const top = detail?.getBoundingClientRect().top ?? 0;
+    if (top < 0 || top > 0.8 * innerHeight) detail?.scrollIntoView({ block: "nearest" });
+  }
 }
 
 addEventListener("redraw", draw);

@@ -103,7 +103,12 @@ function choices({ run, status, steps, choices: advised }) {
   });
   if (status === "running" || status === "due")
     return [offers, offer("Cancel run", "cancel_runs", { paths })];
-  const from_step = steps.findLast((step) => step.began && step.state !== "undone")?.number ?? "1";
+  // A fork starts at a recorded step outside of any `gather`. The last one repeats the least.
+  const last = steps.findLast(
+    ({ number, state }) => /^\d+$/.test(number) && ["done", "failed", "waited"].includes(state),
+  );
+  if (!last) return offers;
+  const from_step = steps.some((each) => each !== last && each.step === last.step) ? last.number : last.step;
   return [
     offers,
     offer(

@@ -31,7 +31,13 @@ export function topology(nodes, links, chosen) {
   const relevant = links.filter(
     ({ from, to }) => from !== to && (!chosen || chosen === from || chosen === to),
   );
-  const shown = relevant.sort((a, b) => +b.cut - +a.cut || b.perS - a.perS).slice(0, MAX_LINKS);
+  const shown = [
+    ...relevant
+      .filter((link) => !link.cut)
+      .sort((a, b) => b.perS - a.perS)
+      .slice(0, MAX_LINKS),
+    ...relevant.filter((link) => link.cut).slice(0, MAX_LINKS),
+  ];
   const busiest = Math.max(1, ...shown.map((link) => link.perS));
   const zones = [...Map.groupBy(placed, (node) => node.zone)].filter(([zone]) => zone);
   const viewBox = `${-width / 2} ${-height / 2} ${width} ${height}`;
@@ -156,7 +162,12 @@ function card(node, width) {
   return h(
     "g",
     { transform: `translate(${node.x - width / 2} ${node.y - CARD_HEIGHT / 2})` },
-    node.zone && h("text.zone-name", { x: 2, y: -6 }, shorten(`zone ${node.zone}`, letters)),
+    node.zone &&
+      h(
+        "text.zone-name",
+        node.x > 1 ? { x: width - 2, y: -6, "text-anchor": "end" } : { x: 2, y: -6 },
+        shorten(`zone ${node.zone}`, letters),
+      ),
     h("rect", { width, height: CARD_HEIGHT, rx: 6 }),
     h("text.name", { x: 10, y: 20 }, shorten(node.name, letters - 8)),
     h("use.icon", {

@@ -99,7 +99,8 @@ export function command(text) {
       announce("The browser does not allow copying here. Select the command instead.");
     }
   }
-  return h("div.command", {}, code(text), button("Copy", copy, { "aria-label": `Copy ${text}` }));
+  const words = text.split(/( +)/).map((word) => (word.startsWith("--") ? h("span.option", {}, word) : word));
+  return h("div.command", {}, code(words), button("Copy", copy, { "aria-label": `Copy ${text}` }));
 }
 
 /** Labelled values. Empty ones are left out. @param {Record<string, Content>} values */
