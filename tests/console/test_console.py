@@ -137,7 +137,7 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     with pytest.raises(ProcessLookupError):
         os.kill(before[-1]["pid"], 0)
     page.get_by_role("link", name="Overview").click()
-    expect(page.locator(".headline")).to_contain_text("3 of 3 nodes are serving")
+    expect(page.locator(".headline p")).to_have_text(re.compile(r"^3 nodes are serving"))
     page.locator(".topology a", has_text="shop-3").click()
     expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
 
@@ -272,7 +272,17 @@ def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
     nodes, requests = size_after(range(3))
     later_nodes, later_requests = size_after(range(3, 43))
     assert later_nodes < nodes + 60
-    assert 0 < later_requests < requests + 20
+    assert 0 < later_requests < requests + 20, "queries pile up"
+
+
+def test_a_broken_console_that_never_stops_a_query_is_caught(page: Page) -> None:
+    def mutate(route: Route) -> None:
+        response = route.fetch()
+        route.fulfill(body=response.text().replace("query.stop()", ""), content_type="text/javascript")
+
+    page.route("**/live.js", mutate, times=1)
+    with pytest.raises(AssertionError, match="queries pile up"):
+        test_a_tab_keeps_only_what_it_shows(page)
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (375, "dark")])

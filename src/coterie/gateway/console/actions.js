@@ -4,7 +4,6 @@
 import { ApiError, request } from "./api.js";
 import { closeDialog, isOpen, openDialog } from "./dialog.js";
 import { find, h, redraw } from "./dom.js";
-import { capitalize } from "./format.js";
 import { live, refresh } from "./live.js";
 import { about } from "./session.js";
 import { announce } from "./toast.js";
@@ -16,7 +15,7 @@ import { button, command, loaded, problem, prose, remark, row, withValue } from 
  * @typedef {object} Options
  * @property {Partial<Record<keyof Api[Name]["args"], string>>} [fields] Labels of arguments to edit.
  * @property {(result: Api[Name]["result"]["result"]) => void} [done]
- * @property {string} [effect] A more exact consequence than the general one.
+ * @property {string} [effect] What `offer` shows in place of the general consequence.
  * @property {boolean} [primary]
  */
 
@@ -60,7 +59,7 @@ function failure(error) {
 }
 
 /** @param {string} label @param {Action} name @param {any} initial @param {Options<any>} options */
-function confirm(label, name, initial, { fields = {}, done, effect }) {
+function confirm(label, name, initial, { fields = {}, done }) {
   let args = initial;
   let busy = false;
   /** @type {ApiError | undefined} */
@@ -74,7 +73,7 @@ function confirm(label, name, initial, { fields = {}, done, effect }) {
     redraw();
     try {
       const { message, result } = await request(name, { ...args, reason: event.target.reason.value });
-      announce(capitalize(message));
+      announce(message);
       done?.(result);
       if (isOpen(draw)) {
         closeDialog();
@@ -116,7 +115,7 @@ function confirm(label, name, initial, { fields = {}, done, effect }) {
       "form",
       { onsubmit },
       h("h2", { id: "dialog-title" }, answer.data?.title ?? label),
-      loaded(answer, ({ consequence }) => h("p", {}, prose(effect ?? consequence))),
+      loaded(answer, ({ consequence }) => h("p", {}, prose(consequence))),
       Object.entries(fields).map(input),
       h(
         "label",

@@ -16,11 +16,16 @@ import { toJson } from "./format.js";
  */
 
 const MAX_PAUSE_MS = 30_000;
+/** A mouse that rests on a list for longer no longer holds it. */
+const HOLD_MS = 5000;
 const TYPING_MS = 120;
 /** @type {Map<string, Query>} */
 let queries = new Map();
 /** @type {Map<string, Query>} */
 let previous = new Map();
+
+let mouseMovedAt = -Infinity;
+addEventListener("mousemove", () => (mouseMovedAt = performance.now()));
 
 export const updates = { frozen: false };
 
@@ -74,7 +79,7 @@ class Query {
   #poll(delayMs) {
     const { holdWhile } = this.options;
     this.#timer = setTimeout(() => {
-      const pointedAt = holdWhile && matchMedia("(hover: hover)").matches && find(holdWhile);
+      const pointedAt = holdWhile && performance.now() < mouseMovedAt + HOLD_MS && find(holdWhile);
       if (updates.frozen || document.hidden || pointedAt) this.#poll(500);
       else this.#fetch();
     }, delayMs);

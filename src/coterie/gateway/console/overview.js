@@ -40,7 +40,8 @@ export function overview() {
 
 /** @param {NodeSummary[]} nodes @param {Top} top */
 function summary(nodes, { calls }) {
-  const serving = `${nodes.filter(isHealthy).length} of ${count(nodes.length, "node is", "nodes are")} serving.`;
+  const healthy = nodes.filter(isHealthy).length;
+  const serving = `${healthy < nodes.length ? `${healthy} of ` : ""}${count(nodes.length, "node is", "nodes are")} serving.`;
   if (!calls.per_s) return `${serving} No calls are coming in.`;
   const failed = calls.errors_per_s ? `${percent(calls.errors_per_s, calls.per_s)} fail` : "none fail";
   return `${serving} Of ${count(calls.per_s, "call")} per second, ${failed}, and half finish within ${duration(calls.p50_s)}.`;

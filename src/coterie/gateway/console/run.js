@@ -47,10 +47,7 @@ export function runPanel(path) {
     path,
     { columns: 7, detail: true, note: answer.data && runBadge(answer.data.status) },
     loaded(answer, (run) => [
-      padded(
-        h("p", {}, prose(run.story === run.note ? capitalize(run.story) : `This run ${run.story}`)),
-        run.problem && remark(prose(run.problem)),
-      ),
+      padded(h("p", {}, prose(sentence(run.story))), run.problem && remark(prose(run.problem))),
       run.steps.length > 0 && timeline(run),
       padded(
         choices(run),
@@ -76,6 +73,11 @@ export function runPanel(path) {
         button("Show arguments and result", () => setParams({ values: "shown" })),
     ),
   );
+}
+
+/** Most stories continue the name of the run, but some have a subject of their own. @param {string} story */
+function sentence(story) {
+  return (/^(its|no|the) /.test(story) ? capitalize(story) : `This run ${story}`).replace(/\.?$/, ".");
 }
 
 /** @param {RunDetail} run */

@@ -54,11 +54,7 @@ export function topology(nodes, links, chosen) {
         return (
           from &&
           to &&
-          curve(link, from, to, {
-            cards,
-            busiest,
-            labelled: cards && link.from !== CLIENTS && (!!chosen || shown.length <= 9),
-          })
+          curve(link, from, to, { cards, busiest, labelled: nodes.length <= 3 && link.from !== CLIENTS })
         );
       }),
       !cards && zones.map(([zone, members]) => zoneLabel(zone, members[members.length >> 1])),
