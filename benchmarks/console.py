@@ -3,6 +3,7 @@
 Each node is a process, on SQLite, and shares the machine's cores with the browser. Half of the runs wait for
 a signal, and the others are done. The browser's cache is empty. The time runs from the start of the
 navigation to the first frame in which nothing is loading any more. The raw limit is a page with one icon.
+A first visit is not counted: it makes each node import the code that answers the console.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from console_lab import VIEWS, Shop, chromium, running_shop, wait_loaded
 from playwright.sync_api import Page
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-HEIGHTS = {"overview": 900, "traces": 560, "workflows": 720}
+HEIGHTS = {"overview": 900, "traces": 720, "workflows": 720}
 WARM_UP_S = 60
 
 

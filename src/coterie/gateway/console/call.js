@@ -51,7 +51,10 @@ function resolve(schema, root) {
   return { ...path?.reduce((found, name) => found?.[name], root), ...schema };
 }
 
-/** Required objects get a field for each part. @param {Schema} object @param {Schema} root @param {string[]} parents @returns {Field[]} */
+/**
+ * Required objects get a field for each part.
+ * @param {Schema} object @param {Schema} root @param {string[]} parents @returns {Field[]}
+ */
 function fieldsOf(object, root, parents) {
   const { properties = {}, required: names = [] } = resolve(object, root);
   return Object.keys(properties).map((name) => {
@@ -79,7 +82,10 @@ function isText({ type, enum: values, anyOf }) {
   );
 }
 
-/** Return JSON text. The node checks it, and says what is wrong with it. @param {Field[]} fields @returns {string} */
+/**
+ * Return JSON text. The node checks it, and says what is wrong with it.
+ * @param {Field[]} fields @returns {string}
+ */
 function argumentsOf(fields) {
   const members = fields.flatMap(({ name, path, schema, required, parts }) => {
     const text = form.typed.get(path) ?? "";

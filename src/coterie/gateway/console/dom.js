@@ -66,7 +66,10 @@ export function patch(parent, content) {
   }
 }
 
-/** Whether selected text starts or ends in `node`. A change there would undo the selection. @param {Node} node */
+/**
+ * Whether selected text starts or ends in `node`. A change there would undo the selection.
+ * @param {Node} node
+ */
 function isSelected(node) {
   return selectionEnds.some((end) => node.contains(end));
 }

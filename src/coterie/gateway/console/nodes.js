@@ -110,7 +110,10 @@ function vertex(node, top) {
   };
 }
 
-/** Return a link for each pair of nodes, over all services. @param {NodeSummary[]} nodes @param {Top} [top] */
+/**
+ * Return a link for each pair of nodes, over all services.
+ * @param {NodeSummary[]} nodes @param {Top} [top]
+ */
 function links(nodes, top) {
   /** @type {Map<string, import("./topology.js").Link>} */
   const found = new Map();

@@ -19,75 +19,48 @@ export const phone = matchMedia("(max-width: 600px)");
 
 /** @param {Vertex[]} nodes @param {Link[]} links @param {string} chosen The node whose links stand out. */
 export function topology(nodes, links, chosen) {
+  const { cards, cardWidth, placed, hub, viewBox } = layout(nodes);
+  const positions = new Map(placed.map(({ name, x, y }) => [name, { x, y }])).set(CLIENTS, hub);
+  const relevant = links.filter(({ from, to }) => from !== to && ["", from, to].includes(chosen));
+  const flowing = relevant.filter((link) => !link.cut).sort((a, b) => b.perS - a.perS);
+  const shown = [flowing, relevant.filter((link) => link.cut)].flatMap((some) => some.slice(0, MAX_LINKS));
+  const busiest = Math.max(1, flowing[0]?.perS ?? 0);
+  const curves = shown.map((link) => {
+    const [from, to] = [positions.get(link.from), positions.get(link.to)];
+    const labelled = nodes.length <= 3 && link.from !== CLIENTS;
+    return from && to && curve(link, from, to, { cards, busiest, labelled });
+  });
+  const shapes = placed.map((node) => {
+    const current = node.name === chosen;
+    const href = here({ node: current ? "" : node.name });
+    return h(
+      "a.node",
+      { key: node.name, href, class: !node.healthy && "down", "aria-current": current || null },
+      h("title", {}, [node.name, ...node.lines].join(", ")),
+      cards ? card(node, cardWidth) : dot(node, nodes.length <= MAX_LABELS || current || !node.healthy),
+    );
+  });
+  const zones = !cards && [...Map.groupBy(placed, (node) => node.zone).values()].map(zoneBand);
+  const callers = shown.some((link) => link.from === CLIENTS) && hubCircle(hub);
+  const omitted = `The busiest ${shown.length} of ${relevant.length} links. Pick a node to see its own.`;
+  const props = { viewBox, role: "group", "aria-label": count(nodes.length, "node") };
+  return [
+    h("svg.topology", props, curves, zones, callers, shapes),
+    shown.length < relevant.length && h("p.remark", {}, omitted),
+  ];
+}
+
+/** Place the nodes around the origin. @param {Vertex[]} nodes */
+function layout(nodes) {
   const cards = nodes.length <= MAX_CARDS;
-  const width = phone.matches ? (cards ? 380 : 480) : 600;
   const height = cards ? 380 : 480;
-  const cardWidth = phone.matches ? 132 : 176;
+  const [width, cardWidth] = phone.matches ? [height, 132] : [600, 176];
   const placed = cards
     ? stretch(ring(nodes, 1, 0), width - cardWidth - 40, height - CARD_HEIGHT - 48)
     : ring(nodes, 164, 1);
+  // One or two cards fill the middle, so the callers go above them.
   const hub = { x: 0, y: nodes.length < 3 ? -120 : cards && nodes.length % 2 ? 24 : 0 };
-  const byName = new Map(placed.map(({ name, x, y }) => [name, { x, y }])).set(CLIENTS, hub);
-  const relevant = links.filter(
-    ({ from, to }) => from !== to && (!chosen || chosen === from || chosen === to),
-  );
-  const shown = [
-    ...relevant
-      .filter((link) => !link.cut)
-      .sort((a, b) => b.perS - a.perS)
-      .slice(0, MAX_LINKS),
-    ...relevant.filter((link) => link.cut).slice(0, MAX_LINKS),
-  ];
-  const busiest = Math.max(1, ...shown.map((link) => link.perS));
-  const zones = [...Map.groupBy(placed, (node) => node.zone)].filter(([zone]) => zone);
-  const viewBox = `${-width / 2} ${-height / 2} ${width} ${height}`;
-  return [
-    h(
-      "svg.topology",
-      { viewBox, role: "group", "aria-label": count(nodes.length, "node") },
-      !cards &&
-        zones.map(([, members]) =>
-          h("polyline.zone", { points: members.map(({ x, y }) => `${x},${y}`).join(" ") }),
-        ),
-      shown.map((link) => {
-        const [from, to] = [byName.get(link.from), byName.get(link.to)];
-        return (
-          from &&
-          to &&
-          curve(link, from, to, { cards, busiest, labelled: nodes.length <= 3 && link.from !== CLIENTS })
-        );
-      }),
-      !cards && zones.map(([zone, members]) => zoneLabel(zone, members[members.length >> 1])),
-      shown.some((link) => link.from === CLIENTS) &&
-        h(
-          "g.hub",
-          {},
-          h("title", {}, "Calls from clients, and from a node's own code"),
-          h("circle", { cx: hub.x, cy: hub.y, r: 28 }),
-          h("text", { x: hub.x, y: hub.y + 4 }, "callers"),
-        ),
-      placed.map((node) => {
-        const current = node.name === chosen;
-        const props = {
-          key: node.name,
-          href: here({ node: current ? "" : node.name }),
-          "aria-current": current || null,
-        };
-        return h(
-          "a.node",
-          { ...props, class: !node.healthy && "down" },
-          h("title", {}, [node.name, ...node.lines].join(", ")),
-          cards ? card(node, cardWidth) : dot(node, nodes.length <= MAX_LABELS || current || !node.healthy),
-        );
-      }),
-    ),
-    shown.length < relevant.length &&
-      h(
-        "p.remark",
-        {},
-        `The busiest ${shown.length} of ${number(relevant.length)} links. Pick a node to see its own.`,
-      ),
-  ];
+  return { cards, cardWidth, placed, hub, viewBox: `${-width / 2} ${-height / 2} ${width} ${height}` };
 }
 
 /** @param {Vertex[]} nodes @param {number} radius @param {number} gap Empty places after each zone. */
@@ -102,7 +75,10 @@ function ring(nodes, radius, gap) {
   });
 }
 
-/** Spread nodes over a box around the origin. @param {Placed[]} nodes @param {number} width @param {number} height */
+/**
+ * Spread nodes over a box around the origin.
+ * @param {Placed[]} nodes @param {number} width @param {number} height
+ */
 function stretch(nodes, width, height) {
   /** @param {Placed} node @param {"x" | "y"} axis */
   function position(node, axis) {
@@ -196,12 +172,26 @@ function dot(node, labelled) {
   );
 }
 
-/** @param {string} zone @param {Placed} middle */
-function zoneLabel(zone, { x, y }) {
-  return h("text.zone-name", { x: x * 0.76, y: y * 0.8, "text-anchor": "middle" }, `zone ${zone}`);
+/** @param {Position} position */
+function hubCircle({ x, y }) {
+  const title = h("title", {}, "Calls from clients, and from a node's own code");
+  return h("g.hub", {}, title, h("circle", { cx: x, cy: y, r: 28 }), h("text", { x, y: y + 4 }, "callers"));
 }
 
-/** Cut from the middle, because the names of nodes differ at the end. @param {string} text @param {number} letters */
+/** @param {Placed[]} members */
+function zoneBand(members) {
+  const { zone, x, y } = members[Math.floor(members.length / 2)];
+  if (!zone) return null;
+  return [
+    h("polyline.zone", { points: members.map((node) => `${node.x},${node.y}`).join(" ") }),
+    h("text.zone-name", { x: x * 0.76, y: y * 0.8, "text-anchor": "middle" }, `zone ${zone}`),
+  ];
+}
+
+/**
+ * Cut from the middle, because the names of nodes differ at the end.
+ * @param {string} text @param {number} letters
+ */
 function shorten(text, letters) {
   return text.length > letters ? `${text.slice(0, letters - 6)}…${text.slice(-5)}` : text;
 }

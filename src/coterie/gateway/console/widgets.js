@@ -10,7 +10,10 @@ import { announce } from "./toast.js";
 /** @import { Params } from "./route.js" */
 /** @typedef {"need" | "heal" | "ok" | "fail" | "dot" | "wait" | "undo" | "pause"} Icon */
 
-/** A state is always a shape and a word. Only "need" has a colour. @param {Icon} icon @param {Content} word */
+/**
+ * A state is always a shape and a word. Only "need" has a colour.
+ * @param {Icon} icon @param {Content} word
+ */
 export function badge(icon, word) {
   const shape = h("svg.icon", { "aria-hidden": true }, h("use", { href: `#icon-${icon}` }));
   return h("span.badge", { class: icon === "need" && "need" }, shape, word);
@@ -116,7 +119,10 @@ export function facts(values) {
 /** @param {(value: string) => void} handle @returns {(event: { target: HTMLInputElement }) => void} */
 export const withValue = (handle) => (event) => handle(event.target.value);
 
-/** A search box for a parameter of the address. @param {string} name @param {string} label @param {Params} reset */
+/**
+ * A search box for a parameter of the address.
+ * @param {string} name @param {string} label @param {Params} reset
+ */
 export function filter(name, label, reset = {}) {
   const oninput = withValue((value) => setParams({ ...reset, [name]: value }));
   return h("input", { type: "search", "aria-label": label, placeholder: label, value: param(name), oninput });
