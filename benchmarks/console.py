@@ -3,7 +3,7 @@
 Each node is a process, on SQLite, and shares the machine's cores with the browser. Half of the runs wait for
 a signal, and the others are done. The browser's cache is empty. The time runs from the start of the
 navigation to the first frame in which nothing is loading any more. The raw limit is a page with one icon.
-A first visit is not counted: it makes each node import the code that answers the console.
+The very first visit after the nodes have started is slower, and has a row of its own.
 """
 
 from __future__ import annotations
@@ -107,9 +107,11 @@ def run(quick: bool = False) -> list[Row]:
                 name: partial(first_picture, browser, f"{url}/console/{path}", selector)
                 for name, (path, selector) in pages.items()
             }
+            candidates["one icon"]()
+            cold = compare("first visit after the start", {"overview": [candidates["overview"]()]}, unit="ms")
             samples = take_turns(candidates, rounds=rounds)
     goals = [Goal(name, at_most=1000) for name in ("overview", "workflows")]
-    return compare(f"{nodes} nodes, {runs:,} runs", samples, unit="ms", goals=goals)
+    return compare(f"{nodes} nodes, {runs:,} runs", samples, unit="ms", goals=goals) + cold
 
 
 if __name__ == "__main__":

@@ -99,9 +99,7 @@ def chromium() -> Iterator[Browser]:
     """Start the Chromium on the PATH, or else the one that `playwright install chromium` has installed."""
     expect.set_options(timeout=1000 * PATIENCE_S)
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--disable-lcd-text"]
-        )
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
 
 
 def wait_loaded(page: Page) -> None:
