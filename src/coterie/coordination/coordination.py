@@ -7,6 +7,8 @@ from contextlib import AsyncExitStack
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
+
 from ..context import current
 from ..errors import InvalidArgument, NotRunning
 from ..ports.clock import Clock
@@ -85,9 +87,12 @@ class Coordination:
                 f"this task holds {spec} already, so it would wait for itself",
                 hint="no lock can be taken twice: pass the lease on to what needs it",
             )
+        request = spec
+        if wait_s == 0:  # Do not wait for other holders, but give the Store time to answer.
+            request, wait_s = replace(spec, waits=False), DEFAULT_WAIT_S
         with self.operations.begin("acquire", spec.path, spec) as operation:
             operation.result = lease = await self.queues.acquire(
-                spec, until=wait_until(wait_s), owner=owner.name
+                request, until=wait_until(wait_s), owner=owner.name
             )
         owner.leases.append((spec, lease))
         return lease

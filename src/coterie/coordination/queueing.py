@@ -43,6 +43,8 @@ class QueueSpec(msgspec.Struct, frozen=True):
     places: int = 1
     mixed: bool = False
     """Whether requests for this lock may differ in their mode, so that several may hold it at once."""
+    waits: bool = True
+    """Whether the request waits for those ahead of it. Otherwise it takes only a free lock."""
 
     @property
     def path(self) -> str:
@@ -205,6 +207,8 @@ class Queues:
                     return state
                 if isinstance(state, Removed):
                     raise LeaseLost(f"the place in the queue of {spec} was released by force")
+                if not spec.waits:
+                    raise _not_free(spec)
                 if span := _sampled_span():
                     for holder in sorted(queue, key=lambda each: each.version)[: spec.places]:
                         span.link(holder.request.traceparent)

@@ -139,6 +139,19 @@ async def test_who_holds_a_lock_cannot_wait_for_it(place: Place) -> None:
                     pass
 
 
+@pytest.mark.parametrize(
+    ("impatient", "patient"),
+    [(Lock("x", wait_s=0), lock), (ReadWriteLock("x", wait_s=0).write, ReadWriteLock("x").write)],
+)
+async def test_no_wait_takes_only_a_free_lock(place: Place, impatient: Lock, patient: Lock) -> None:
+    async with on(place.node()), impatient:
+        with pytest.raises(DeadlineExceeded, match="was not free in time") as caught:
+            await start(place.node("b"), impatient.acquire)
+        assert caught.value.outcome is Outcome.NOT_APPLIED
+    async with on(place.node("c")), patient:  # The refused request has left the queue.
+        pass
+
+
 async def test_waits_are_bounded_and_leave_nothing_behind(place: Place) -> None:
     call = place.node()
     async with on(call):
