@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import re
 import threading
@@ -38,6 +39,7 @@ MAX_EXAMPLES = 10
 """How many trace ids, and how many request ids, a group keeps."""
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
+_MAX_URLS, _LONGEST_URL = 16, 300
 _SHORTEST_SECRET = 6
 """Shorter texts occur by chance, and masking them would give them away."""
 _secrets: dict[str, deque[tuple[str, ...]]] = {}
@@ -72,9 +74,20 @@ def redact(text: str, limit: int = 100_000) -> str:
         text = text.replace(secret, "(secret)")
     if len(text) > limit:
         text = f"{text[: limit // 2]} [{len(text) - limit} characters omitted] {text[-limit // 2 :]}"
-    text = re.sub(r"\w{1,20}://\S{1,2000}", lambda url: mask_url(url[0]), text)
+    urls = itertools.count()
+    text = re.sub(r"\w{1,20}://\S{1,2000}", lambda url: _masked(url[0], next(urls)), text)
     text = re.sub(r"Bearer [\w.~+/=-]{8,}", "Bearer (secret)", text)
     return text.encode(errors="backslashreplace").decode()
+
+
+def _masked(url: str, index: int) -> str:
+    """Mask one of a text's URLs. `mask_url` can take cubic time, and a caller may have written the text."""
+    if "@" not in url and "=" not in url:
+        return url
+    if index < _MAX_URLS and len(url) <= _LONGEST_URL:
+        return mask_url(url)
+    start, separator, _ = url.partition("://" if "@" in url else "=")
+    return f"{start}{separator}(omitted)"
 
 
 def unexpected(error: BaseException) -> BaseException | None:

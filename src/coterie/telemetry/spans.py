@@ -180,7 +180,7 @@ class SpanBuffer:
     def _index(self, span: SpanData) -> None:
         try:
             line = _encode(span) + b"\n"
-        except UnicodeEncodeError:
+        except (UnicodeEncodeError, TypeError):  # A lone surrogate, or a subclass of `str`.
             self._dropped.add(("invalid",))
             return
         recent, part = self._recent, TraceSummary.of(span)
