@@ -9,6 +9,7 @@ from collections.abc import (
 import msgspec
 
 from ..runtime import Record
+from ..telemetry.logs import redact
 from ..workflows import Head, Status
 from ..workflows.records import UNDO, number_of, read_detail
 from ..workflows.replay import Replayed
@@ -96,7 +97,7 @@ def _recorded(position: str, record: Record, before: float, now: float) -> Step:
         step.state, step.began, step.took_s = "waited", before, max(0.0, detail.at - before)
         step.error = None if record.result else "no signal came in time"
     elif detail.cause is not None:
-        step.state, step.error = "failed", f"{detail.cause.code}: {detail.cause.message}"
+        step.state, step.error = "failed", redact(f"{detail.cause.code}: {detail.cause.message}")
     elif position.endswith(UNDO):
         step.state = "undone"
     return step

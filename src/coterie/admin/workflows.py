@@ -10,6 +10,7 @@ import msgspec
 from ..errors import NotFound
 from ..runtime import Runtime
 from ..services import ServiceBlock
+from ..telemetry.logs import redact
 from ..workflows import Head, Runs, Signal, Status, Workflow
 from ..workflows.history import (
     Filter,
@@ -162,7 +163,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
         **msgspec.structs.asdict(_summary(head, note)),
         story=story,
         choices=choices,
-        problem=replayed.problem or None,
+        problem=redact(replayed.problem) or None,
         would_undo=list(replayed.undo),
         steps=steps_of(head, records, replayed, now),
     )
@@ -216,13 +217,13 @@ async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
 
 def _note(runs: Runs, head: Head) -> str:
     if head.error:
-        return head.error
+        return redact(head.error)
     if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
         return f"waits for a node with {head.title}: deploy that version, or terminate the run"
     if head.queued and head.queue not in runs.queues:
         return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
     if head.cause is not None:
-        told = f"{head.cause.code}: {head.cause.message}"
+        told = redact(f"{head.cause.code}: {head.cause.message}")
         return told if head.has_ended else f"is being undone: {told}"
     if head.has_ended:
         return ""
