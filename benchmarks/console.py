@@ -58,6 +58,7 @@ class Orders:
 def cluster(data: str, nodes: int) -> Iterator[str]:
     """Run the nodes, and yield the URL of one."""
     command = [sys.executable, "-m", "coterie", "up", "benchmarks.console:app", "--json", "--zones=a,b,c"]
+    command.append("--console")
     command += [f"--nodes={nodes}", f"--data={data}", "--http=127.0.0.1:0", "--lease-s=60"]
     log = Path(data, "events")
     with log.open("w") as output, subprocess.Popen(command, stdout=output) as up:

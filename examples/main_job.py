@@ -73,7 +73,7 @@ class ShopNode:
     async def start(self, retries: int = 0) -> None:
         """Start the node and return when it serves. Retry, like a supervisor, if an engine is unavailable."""
         began = time.monotonic()
-        options = ("--name", self.name, "--http", "127.0.0.1:0")
+        options = ("--name", self.name, "--http", "127.0.0.1:0", "--console")
         # The node ends when its input does, so nothing is left over even if this job is killed.
         self.process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "coterie", "run", self.program, "--json", "--until-eof", *options),
@@ -438,7 +438,7 @@ async def serve(settings: dict[str, str], *, chaos: bool) -> None:
     program = os.path.relpath(BUSY_SHOP)
     options = ["--json", "--http", "127.0.0.1:0", "--zones", "a,b,c", *(["--chaos"] if chaos else [])]
     up = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "coterie", "up", program, *options),
+        *(sys.executable, "-m", "coterie", "up", program, "--console", *options),
         env=os.environ | settings,
         stdout=asyncio.subprocess.PIPE,
         limit=2**20,

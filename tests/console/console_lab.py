@@ -74,6 +74,7 @@ def running_shop(folder: Path, nodes: int, *options: str) -> Iterator[Shop]:
         "-m",
         "coterie",
         "up",
+        "--console",
         "shop.py",
         "--json",
         "--http=127.0.0.1:0",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import signal
 import socket
@@ -35,15 +36,18 @@ __all__ = ["command"]
 @target
 @click.option("--name", metavar="NAME", help="The node's name; made up if not given.")
 @click.option("--until-eof", is_flag=True, help="Stop when standard input ends, as with its parent process.")
+@click.option("--console", is_flag=True, help="Serve the console without a login. Never behind a proxy.")
 @node_options
 @as_json
-def command(target: str, until_eof: bool, json_: bool, **options: Any) -> None:
+def command(target: str, until_eof: bool, console: bool, json_: bool, **options: Any) -> None:
     """Run one node of the app TARGET.
 
     SIGTERM or Ctrl-C drains it: it finishes what it accepted, then leaves. A second one hurries.
     """
     app, config, settings = load(target, options)
     note_exposed(settings)
+    if console:
+        config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
     configure(config.log_level, config.log_format, config.name, own_process=True)
     run_async(_serve(app, config, until_eof=until_eof, as_json=json_))
 

@@ -252,7 +252,7 @@ def _reason(code: int) -> str:
         return f"it was killed by signal {-code}"
 
 
-def node_arguments(target: str, name: str, http: str, listen: str) -> Sequence[str]:
+def node_arguments(target: str, name: str, http: str, listen: str, *flags: str) -> Sequence[str]:
     """Return the command of one node."""
-    options = ("--name", name, "--http", http, "--listen", listen, "--json", "--until-eof")
+    options = ("--name", name, "--http", http, "--listen", listen, "--json", "--until-eof", *flags)
     return (sys.executable, "-m", "coterie", "run", *options, "--", target)

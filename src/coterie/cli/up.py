@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import shlex
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from itertools import cycle
@@ -17,7 +18,7 @@ from ..app import App
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..node import NodeConfig, check_guarantees, open_engine
 from ..ports import Scope, mask_url
-from ..runtime.addresses import parse_advertise
+from ..runtime.addresses import is_loopback, parse_advertise
 from ..runtime.config import OPTIONS
 from .board import Board
 from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
@@ -62,6 +63,7 @@ Urls = dict[str, Any]
 )
 @click.option("--zones", default="", metavar="A,B,C", help="Spread the nodes over these zones.")
 @click.option("--chaos", is_flag=True, help="Let `coterie chaos` and the console inject faults.")
+@click.option("--console", is_flag=True, help="Serve the console without a login. Never behind a proxy.")
 @node_options
 @as_json
 def command(
@@ -71,6 +73,7 @@ def command(
     members: str | None,
     zones: str,
     chaos: bool,
+    console: bool,
     json_: bool,
     **options: Any,
 ) -> None:
@@ -93,6 +96,8 @@ def command(
         configs = [
             dataclasses.replace(each, zone=zone) for each, zone in zip(configs, cycle(zones.split(",")))
         ]
+    attended = chaos or sys.stdout.isatty()
+    flags = ["--console"] if console or (attended and not _looks_deployed(app, config)) else []
     injector = None
     if chaos:
         from .faults import FaultInjector
@@ -110,7 +115,7 @@ def command(
         return [
             Child(
                 name=each.name,
-                arguments=node_arguments(target, each.name, each.http, each.listen),
+                arguments=node_arguments(target, each.name, each.http, each.listen, *flags),
                 environment=environment | {OPTIONS[name].environment: getattr(each, name) for name in _OWN},
             )
             for each in configs
@@ -124,6 +129,11 @@ def command(
             hint=f"run one alone to see more: coterie run {target}",
             outcome=Outcome.NOT_APPLIED,
         )
+
+
+def _looks_deployed(app: App, config: NodeConfig) -> bool:
+    has_peers = not config.listen.startswith(("unix:", "memory:")) and not is_loopback(config.listen)
+    return has_peers or bool(app.rules) or "trusted_hosts" in config.gateway
 
 
 def _clusters(options: dict[str, Any], members: str | None) -> dict[str, Cluster]:

@@ -19,13 +19,12 @@ from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, To
 from ..ports import Clock
 from ..ports.usage import Usage
 from ..runtime import Runtime
-from ..runtime.addresses import is_loopback
 from ..services.spec import MethodSpec
 from ..telemetry import Counter, Family, Histogram, gauge
 from ..telemetry.logs import logged_as
 from .access import OPEN_PATHS, Access
 from .backend import Backend
-from .config import LOOPBACK_HOSTS, GatewayConfig
+from .config import GatewayConfig
 from .exchange import JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
 from .pages import Pages
@@ -335,10 +334,8 @@ def _why_no_console(config: GatewayConfig, runtime: Runtime | None, *, mounted: 
     login = "set login = true in [gateway], and use `coterie login`"
     if config.token or (mounted and runtime.app.rules):  # Whoever may call methods is not yet an operator.
         return login
-    node = runtime.config
-    has_peers = not node.listen.startswith(("unix:", "memory:")) and not is_loopback(node.listen)
-    deployed = mounted or has_peers or runtime.app.rules or config.trusted_hosts not in {None, LOOPBACK_HOSTS}
-    return f"{login}; or console = true if no proxy leads here" if deployed and not config.console else ""
+    # A proxy on loopback can look exactly like a local browser, so somebody has to say that there is none.
+    return "" if config.console else f"{login}; or, if no proxy leads here, use --console or console = true"
 
 
 def _loop_time() -> float:

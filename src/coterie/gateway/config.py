@@ -77,7 +77,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     login: bool = False
     """Whether browsers can log in at `/login`."""
     console: bool | None = None
-    """Whether `/console` is served. By default it is with a login, and on a developer's machine."""
+    """Whether `/console` is served. By default it is only if the node tells callers apart."""
     session_s: float = 8 * 3600.0
     """How long a login lasts, in seconds."""
     certificate: str = ""

@@ -95,6 +95,7 @@ class Api:
 
 @asynccontextmanager
 async def serving(token: str = "", **gateway: Any) -> AsyncIterator[tuple[Node, Api]]:
+    gateway.setdefault("console", None if gateway else True)
     node = Node(
         app, NodeConfig(name="one", engine="memory://", http="127.0.0.1:0", http_token=token, gateway=gateway)
     )

@@ -57,12 +57,13 @@ async def test_without_a_login_only_a_local_browser_gets_in() -> None:
 @pytest.mark.parametrize(
     "settings",
     [
+        {"console": None},  # The default. A proxy on loopback may leave no trace in a request.
         {"token": TOKEN, "console": True},
         {"trusted_hosts": ["127.0.0.1", "shop.example"]},
         {"login": True, "console": False},
     ],
 )
-async def test_the_console_is_off_where_a_node_looks_deployed(settings: dict[str, Any]) -> None:
+async def test_the_console_is_off_where_strangers_might_reach_it(settings: dict[str, Any]) -> None:
     async with serving(**settings) as (node, api):
         api.http.headers["authorization"] = f"Bearer {TOKEN}"
         assert "the console is off" in (await api.post("about")).text
