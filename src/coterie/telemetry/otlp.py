@@ -85,6 +85,7 @@ class SpanExport:
         self._delay_s = number("BSP_SCHEDULE_DELAY", 5000, 1, 3.6e6) / 1000
         self._dropped = dropped
         dropped.add(("export_failed",), 0)  # The thread must not add a label during a scrape.
+        dropped.add(("queue_full",), 0)  # Prometheus sees no increase in the first sample of a series.
         self._wake = threading.Event()
         self._closing = self._abandoned = False
         self._thread = threading.Thread(target=self._run, args=(app, node), name="coterie-spans", daemon=True)

@@ -51,6 +51,7 @@ async def scrape(folder: Path) -> list[tuple[str, str]]:
     front.database("books", "postgres://127.0.0.1:1/books")
     async with running(folder, app, trace_sample=1) as node, httpx.AsyncClient(timeout=None) as http:
         await work()
+        node.runtime.operations.tracer.dropped.add(("queue_full",))  # Only a node that exports has it.
         traced = {"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
         await http.post(f"{node.http_address}/Shop/buy", json={"amount": 1}, headers=traced)
         await until(lambda: value(node, "saturation_ratio", "workflow_queue", "mails") is not None)
