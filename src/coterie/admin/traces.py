@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Collection
@@ -65,11 +66,17 @@ async def traces(
     found = await ask_all(runtime, "traces.search", list[TraceSummary], body=search)
     ranked = msgspec.structs.replace(search, limit=2 * limit * len(found.answered))
     ids = list(dict.fromkeys(each.trace_id for each in ranked.best(chain(*found.answered.values()))))[:limit]
-    parts = await ask_all(runtime, "traces.summaries", list[TraceSummary], body=ids, members=found.answered)
+    parts, handlers = await asyncio.gather(
+        ask_all(runtime, "traces.summaries", list[TraceSummary], body=ids, members=found.answered),
+        ask_all(runtime, "traces.handlers", list[tuple[str, str]], body=ids, members=found.answered),
+    )
     merged: dict[str, TraceSummary] = {}
     for part in chain(*parts.answered.values()):
         if (whole := merged.setdefault(part.trace_id, part)) is not part:
             whole.merge(part)
+    for trace_id, error in chain(*handlers.answered.values()):
+        if trace_id in merged and not merged[trace_id].error:
+            merged[trace_id].error = f"a handler failed: {error}"
     return Traces(search.best(merged.values()), found.silent + parts.silent)
 
 

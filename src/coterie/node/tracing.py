@@ -48,6 +48,7 @@ class TracingBlock(Block):
         runtime.control.serve("traces.search", Search, partial(self._read, SpanBuffer.search))
         runtime.control.serve("traces.summaries", list[str], partial(self._read, SpanBuffer.summaries))
         runtime.control.serve("traces.spans", list[str], partial(self._read, SpanBuffer.spans))
+        runtime.control.serve("traces.handlers", list[str], partial(self._read, SpanBuffer.handler_errors))
 
     async def _read(self, read: Callable[[SpanBuffer, Any], list[Any]], question: object) -> list[Any]:
         return read(self.tracer.buffer, question) + read(self.tracer.in_progress(), question)

@@ -232,6 +232,12 @@ class SpanBuffer:
         """Return the summaries of this node's part of some traces."""
         return [each.summary for each in self._among(trace_ids)]
 
+    def handler_errors(self, trace_ids: Collection[str]) -> list[tuple[str, str]]:
+        """Return the id of each of these traces whose event a handler failed on, with one such error."""
+        ids = set(trace_ids)
+        failed = (each for each in self._newest_first() if each.causes and each.summary.error)
+        return list({id_: each.summary.error for each in failed for id_ in each.causes if id_ in ids}.items())
+
     def spans(self, trace_ids: Collection[str]) -> list[SpanData]:
         """Return the spans of some traces, and of the handlers of their events: about 2 MB at most."""
         ids = set(trace_ids)

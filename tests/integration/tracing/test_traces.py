@@ -154,6 +154,10 @@ async def test_a_job_starts_a_trace_and_each_attempt_of_a_handler_links_to_it() 
         rows = (await finished(cluster.nodes[0], seen[0], "attempt 2")).rows
         assert [row.span.name for row in rows[:3]] == ["job tick", "prepare", "send ticks"]
         assert [bool(row.span.error) for row in rows if row.linked] == [True, False]
+        listed = (await traces(cluster.nodes[0].runtime, text="job tick", limit=1000)).traces
+        (failed,) = (each for each in listed if each.error)
+        assert failed.trace_id == seen[0]
+        assert failed.error.startswith("a handler failed: AssertionError")
 
 
 async def test_retries_and_missed_deadlines_show_in_the_spans_of_a_call(tmp_path: Path) -> None:
