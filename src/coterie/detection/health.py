@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from contextlib import suppress
 
 import msgspec
 
@@ -24,6 +25,9 @@ _PROBE_TIMEOUT_S = 2.5
 _PROBE_VALID_S = 60.0
 _PINGS_PER_S = 5
 """On average, however many consoles are open."""
+_FEW_PEERS = 8
+_SPREAD_S = 5.0
+"""Pings that nobody waits for are spread over this time: among 50 nodes, they open 2,450 connections."""
 _MAX_REMEMBERED = 200
 _TROUBLE = {PolicyEventKind.OPEN, PolicyEventKind.BUDGET_SPENT, PolicyEventKind.SHED}
 
@@ -92,6 +96,7 @@ class HealthBlock(Block):
         self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
         self._background = Background(runtime.ports.entropy.random)
         self._probing: asyncio.Task[None] | None = None
+        self._awaited = asyncio.Event()
         self._found, self._found_at = Probe(), -math.inf
         runtime.control.serve("health", float, self._health)
 
@@ -100,14 +105,20 @@ class HealthBlock(Block):
             self._deaths.append((event.member, self._clock.monotonic()))
 
     async def _health(self, wait_s: float) -> Health:
-        """Answer within `wait_s`. A probe that takes longer shows in the next answer."""
+        """Answer within `wait_s`. A probe that takes longer shows in a later answer.
+
+        With many peers, a caller who cannot wait for a whole probe gets the previous result at once.
+        """
         received, now = self._clock.time(), self._clock.monotonic()
         peers = [each for each in self._membership.members if each.address and each.id != self.runtime.id]
         if self._probing is None or (
             self._probing.done() and now - self._found_at > len(peers) / _PINGS_PER_S
         ):
+            self._awaited.clear()
             self._probing = self._background.run("probing the engine and peers", lambda: self._probe(peers))
-        await asyncio.wait({self._probing}, timeout=wait_s)
+        if len(peers) <= _FEW_PEERS or wait_s >= _PROBE_TIMEOUT_S:
+            self._awaited.set()
+            await asyncio.wait({self._probing}, timeout=wait_s)
         return Health(
             received=received,
             sent=self._clock.time(),
@@ -118,7 +129,8 @@ class HealthBlock(Block):
         )
 
     async def _probe(self, peers: list[Member]) -> None:
-        engine, silent = await asyncio.gather(self._read(), asyncio.gather(*map(self._ping, peers)))
+        pings = (self._ping(peer, _SPREAD_S * turn / len(peers)) for turn, peer in enumerate(peers, 1))
+        engine, silent = await asyncio.gather(self._read(), asyncio.gather(*pings))
         self._found, self._found_at = Probe(engine, tuple(filter(None, silent))), self._clock.monotonic()
 
     async def _read(self) -> str:
@@ -129,7 +141,12 @@ class HealthBlock(Block):
             return getattr(error, "message", f"no answer within {_PROBE_TIMEOUT_S:g} s")
         return ""
 
-    async def _ping(self, peer: Member) -> str:
+    async def _ping(self, peer: Member, delay_s: float) -> str:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self._awaited.wait()
+        if peer.id not in self._membership.membership.view.members:
+            return ""
         try:
             await ask(self.runtime.channels[peer.address], "ping", str, timeout_s=_PROBE_TIMEOUT_S)
         except CoterieError:

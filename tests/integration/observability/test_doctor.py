@@ -18,12 +18,12 @@ import pytest
 
 from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
 from coterie.admin.checks import CHECKS
-from coterie.admin.cluster import members_of
+from coterie.admin.cluster import TIMEOUT_S, members_of
 from coterie.admin.diagnosis import Facts, Finding, diagnose, finding
 from coterie.admin.doctor import doctor, gather
 from coterie.background import cancel_and_wait
 from coterie.cli.main import _cli
-from coterie.detection import DetectionBlock
+from coterie.detection import DetectionBlock, health
 from coterie.engines.system import SystemClock
 from coterie.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, connect
@@ -101,6 +101,23 @@ async def test_one_broken_link_is_found_although_gossip_routes_around_it() -> No
         await clinic.finds("partition", "a-2 cannot reach a-3")
         clinic.network.heal("a-2", "a-3")
         await clinic.recovers("partition")
+
+
+async def test_a_large_cluster_delays_its_pings_until_somebody_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_FEW_PEERS", 1)
+    monkeypatch.setattr(health, "_SPREAD_S", 3600.0)
+    async with Clinic(App("a"), 3) as clinic:
+        pings: list[None] = []
+        clinic.nodes[2].runtime.control.answer("ping", lambda: pings.append(None) or "")
+        await clinic.checks()
+        assert not pings
+        token = TIMEOUT_S.set(60.0)
+        await clinic.checks()
+        TIMEOUT_S.reset(token)
+        assert len(pings) == 2
+        monkeypatch.setattr(health, "_SPREAD_S", 0.05)
+        clinic.network.cut("a-2", "a-3")
+        await clinic.finds("partition", "a-2 cannot reach a-3")
 
 
 async def test_a_node_that_answers_calls_but_no_gossip_is_suspected() -> None:
