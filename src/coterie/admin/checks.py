@@ -83,7 +83,7 @@ CHECKS: Mapping[str, Check] = {
     ),
     "parked_workflows": Check(
         "warning", "workflows", "coterie workflows resume TARGET {0}",
-        "A parked run neither continues nor undoes its steps. Fix the cause, and then resume it.",
+        "A parked run neither continues nor undoes its steps until you resume it.",
     ),
     "dead_letters": Check(
         "warning", "topics", "coterie topics dead-letters show TARGET {0}",

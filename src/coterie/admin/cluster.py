@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from ..errors import CoterieError
+from ..errors import CoterieError, DeadlineExceeded
 from ..membership import Member, MembershipBlock
 from ..runtime import Runtime, ask
 from .facts import NodeFacts, NodeStatus, status_of
@@ -62,7 +62,9 @@ async def ask_all(
     asked = members_of(runtime) if members is None else list(members)
     answers = Answers[T]({}, {})
     for member, answer in zip(asked, await asyncio.gather(*map(one, asked)), strict=True):
-        if isinstance(answer, CoterieError):
+        if isinstance(answer, DeadlineExceeded):  # Its message names the internal question.
+            answers.failed[member] = f"timed out after {wait_s:g} s"
+        elif isinstance(answer, CoterieError):
             answers.failed[member] = str(answer)
         else:
             answers.answered[member] = answer

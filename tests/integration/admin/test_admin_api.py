@@ -182,6 +182,7 @@ async def test_a_node_that_hangs_is_listed_as_silent() -> None:
         while len(found := await nodes(first)) < 3:
             pass
         assert [each.answers for each in found] == [True, False, True]
+        assert found[1].error == "timed out after 2 s"
 
 
 async def test_an_open_breaker_is_listed() -> None:
