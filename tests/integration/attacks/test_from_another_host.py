@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import bank
+import attacked_bank as bank
 import httpx
 import pytest
 from aiohttp import web as server
