@@ -66,11 +66,15 @@ class Crew:
     def written(self) -> int:
         return sum(entry.stat().st_size for entry in os.scandir(self.journals))
 
+    def all_write(self) -> bool:
+        """Return whether every worker has begun. Until then, the writer may have nobody to answer."""
+        return sum(entry.stat().st_size > 0 for entry in os.scandir(self.journals)) == self.started
+
     def round(self, *, aimed: bool = False) -> None:
         """Wait until something was written, then kill one, two or all at some moment, or just the writer."""
         self.fill()
         before, patience = self.written(), time.monotonic() + PATIENCE_S
-        while self.written() < before + 2000:
+        while self.written() < before + 2000 or (aimed and not self.all_write()):
             assert time.monotonic() < patience, f"nothing is written after {self.started} starts"
             assert all(worker.poll() is None for worker in self.workers), "a worker ended by itself"
             time.sleep(0.002)
