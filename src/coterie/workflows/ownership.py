@@ -103,7 +103,7 @@ class OwnedRun:
             Put(key, encode(record)) if self.payloads.is_plain(record.result) else await self.put(key, record)
         )
         journal.keys.add(key)
-        if await self.commit(Commit((put,), (), self.checks)) is None:
+        if await self.commit(Commit((put,), (), journal.conditions(key).checks)) is None:
             raise Lost
         journal.add(key, record)
         if len(journal.keys) == _MANY_RECORDS:
