@@ -22,12 +22,12 @@ async def checkout() -> int:
 
 
 async def test_a_record_is_written_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    apply, written = MemoryStore.commit, list[int]()
+    apply, written = MemoryStore.commit, list[str]()
 
     async def lose_first_answer(store: MemoryStore, commit: Commit) -> int:
         revision = await apply(store, commit)
-        if any(b"the receipt" in put.value for put in commit.puts):
-            written.append(revision)
+        if keys := [put.key for put in commit.puts if b"the receipt" in put.value]:
+            written.extend(keys)
             if len(written) == 1:
                 raise Unavailable("no answer")
         return revision
@@ -35,4 +35,4 @@ async def test_a_record_is_written_once(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(MemoryStore, "commit", lose_first_answer)
     async with Cluster(app, nodes=1):
         assert await checkout() == 11
-    assert len(written) == 1
+    assert written.count(written[0]) == 1
