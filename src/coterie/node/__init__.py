@@ -3,14 +3,12 @@
 from ..admin.facts import NodeFacts, NodeStatus
 from ..runtime import NodeConfig, Ports
 from ..runtime.config import resolve
-from .blocks import BLOCKS
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine, open_ports
 from .mount import MountedNode, asgi
 from .node import Node
 
 __all__ = [
-    "BLOCKS",
     "Connection",
     "MountedNode",
     "Node",

@@ -1,26 +1,32 @@
-"""The composition root: the blocks that every app is made of, in the order in which they start."""
+"""The composition root: the blocks that an app is made of, in the order in which they start."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from ..coordination import CoordinationBlock
 from ..detection import DetectionBlock
 from ..membership import MembershipBlock
 from ..resilience import LimitBlock
-from ..runtime import Block
+from ..runtime import Block, Declarations
 from ..services import ServiceBlock
 from ..state import StateBlock
-from ..topics import TopicBlock
-from ..workflows import WorkflowBlock
 
-__all__ = ["BLOCKS"]
+__all__ = ["blocks_of"]
 
-BLOCKS: tuple[type[Block], ...] = (
-    MembershipBlock,
-    DetectionBlock,
-    StateBlock,
-    LimitBlock,
-    CoordinationBlock,
-    ServiceBlock,
-    WorkflowBlock,
-    TopicBlock,
-)
+
+def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
+    """Yield the blocks that `app` needs, or all blocks for None. Unused blocks are not even imported."""
+
+    def uses(feature: str) -> bool:
+        return app is None or feature in app.features
+
+    yield from (MembershipBlock, DetectionBlock, StateBlock, LimitBlock, CoordinationBlock, ServiceBlock)
+    if uses("workflows"):
+        from ..workflows import WorkflowBlock
+
+        yield WorkflowBlock
+    if uses("topics"):
+        from ..topics import TopicBlock
+
+        yield TopicBlock

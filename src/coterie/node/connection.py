@@ -12,7 +12,6 @@ from ..admin.facts import NodeStatus
 from ..context import CURRENT, Call
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..runtime.config import resolve
-from .blocks import BLOCKS
 from .opening import open_runtime
 
 __all__ = ["Connection", "connect"]
@@ -39,7 +38,7 @@ async def connect(
     config: NodeConfig | None = None,
     ports: Ports | None = None,
     timeout_s: float | None = None,
-    blocks: Iterable[type[Block]] = BLOCKS,
+    blocks: Iterable[type[Block]] = (),
     observers: Iterable[Observer] = (),
 ) -> AsyncIterator[Connection]:
     """Make the handles of `app` work within the `async with`, as a caller that is no member.

@@ -24,7 +24,7 @@ from ..ports import Clock, Engine, Entropy, Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
 from ..runtime import Block, NodeConfig, Retention
-from .blocks import BLOCKS
+from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, differences
 from .engines import open_engine, open_engines
 from .moved import Ends, Move, move_key, read_move, serve_moved, write_move
@@ -96,14 +96,14 @@ class EngineData:
         log: Log | None,
         *,
         name: str = "the engine",
-        blocks: Iterable[type[Block]] = BLOCKS,
+        blocks: Iterable[type[Block]] = (),
     ) -> None:
         self.app = app
         self.store = store
         self.log = log
         self.name = name
         self._config = config
-        self._blocks = tuple(blocks)
+        self._blocks = (*blocks_of(None), *blocks)
 
     async def entries(self, after: str = "") -> AsyncIterator[Item]:
         """Yield all entries whose keys come after `after`, in the order of their keys."""

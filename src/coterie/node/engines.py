@@ -33,7 +33,7 @@ from ..ports.queue import Queue
 from ..runtime import Block, Declarations, NodeConfig, Ports
 from ..state import Database
 from ..topics import Topic
-from .blocks import BLOCKS
+from .blocks import blocks_of
 from .moved import serve_moved
 from .moved_log import serve_moved_log
 
@@ -192,9 +192,9 @@ def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, External
     return opened
 
 
-def check_guarantees(app: Declarations, store: Store, blocks: Iterable[type[Block]] = BLOCKS) -> None:
+def check_guarantees(app: Declarations, store: Store, blocks: Iterable[type[Block]] = ()) -> None:
     """Raise `Unsupported` when the app declares more than the store guarantees."""
-    for requirement in (each for block in blocks for each in block.requires(app)):
+    for requirement in (each for block in blocks or blocks_of(app) for each in block.requires(app)):
         try:
             requirement.check(store.guarantees)
         except Unsupported as error:

@@ -18,7 +18,6 @@ from ..telemetry import Family
 from ..topics import Subscription, Topic
 from ..topics.reading import Tail
 from ..version import __version__
-from .blocks import BLOCKS
 from .metrics import NodeMetrics
 from .opening import open_runtime
 
@@ -36,7 +35,7 @@ class Node:
 
     `start`, then `drain` when it shall go, then `close`. With `close` alone it leaves at once, and
     calls under way are cut off. `ports` are opened from `config` when they are not given; given ones
-    stay open when the node closes. `observers` follow its operations, beside those of the app.
+    stay open when the node closes. `observers` and `blocks` are added to those of the app.
     """
 
     def __init__(
@@ -45,7 +44,7 @@ class Node:
         config: NodeConfig | None = None,
         *,
         ports: Ports | None = None,
-        blocks: Iterable[type[Block]] = BLOCKS,
+        blocks: Iterable[type[Block]] = (),
         observers: Iterable[Observer] = (),
     ) -> None:
         self.app = app

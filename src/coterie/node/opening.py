@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import msgspec
 
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
+from .blocks import blocks_of
 from .engines import check_guarantees, open_credentials, open_databases, open_ports, open_topics, open_wire
 from .tracing import TracingBlock
 
@@ -43,6 +44,7 @@ async def open_runtime(
             stack.push_async_callback(wire.close)
             ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
             ports = msgspec.structs.replace(ports, credentials=credentials)
+        blocks = (*blocks_of(app), *blocks)
         if config.tracing == "on":
             blocks = (TracingBlock, *blocks)
         blocks = (*_tls_blocks(ports), *blocks)

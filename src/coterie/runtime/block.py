@@ -59,7 +59,7 @@ class Requirement(msgspec.Struct, frozen=True, kw_only=True):
 class Block:
     """What one block does on a node, or in a connection, which only calls.
 
-    `coterie.node.blocks` lists the blocks that every app has. Each node makes one instance of each, and
+    `coterie.node.blocks` lists the blocks of an app. Each node makes one instance of each, and
     calls the methods below in the order of that list; a block overrides those that it needs.
 
         open -> [ prepare -> run -> retire -> drain -> ] leave -> close        [ ]: only on nodes

@@ -67,7 +67,7 @@ class Declarations:
         self.target: str = "TARGET"
         """How the command line has named this app, for the commands that the console shows."""
         self.features: set[str] = set()
-        """Which optional blocks its nodes have to load: `secrets`, `tenants`, `exports`."""
+        """Which optional blocks its nodes have to load, such as `topics` or `secrets`."""
         self._declared: dict[type, dict[str, Any]] = {}
 
     def __repr__(self) -> str:

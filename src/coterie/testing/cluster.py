@@ -13,7 +13,7 @@ from ..engines.memory.network import MemoryNetwork
 from ..engines.system import SystemClock, SystemEntropy
 from ..errors import InvalidConfiguration
 from ..node import Node, NodeConfig, Ports
-from ..node.blocks import BLOCKS
+from ..node.blocks import blocks_of
 from ..node.engines import open_engine
 from ..ports import Clock, Durability, Engine, Store
 
@@ -76,7 +76,7 @@ class Cluster:
     async def _open_engine(self) -> None:
         url = self._url
         if url is None:
-            needs = [each.durability for block in BLOCKS for each in block.requires(self.app)]
+            needs = [each.durability for block in blocks_of(self.app) for each in block.requires(self.app)]
             if max(needs, default=Durability.NONE) == Durability.NONE:
                 url = "memory:"
         if url in {None, DEFAULT_URL.partition(":")[0]}:

@@ -45,7 +45,7 @@ def _unit(name: str, topic: Topic[Any], work: Callable[[Ownership], Worker], **o
 
 
 class TopicBlock(Block):
-    """Publishes events, and lets the groups of this node handle them. Without topics, it does nothing."""
+    """Publishes events, and lets the groups of this node handle them."""
 
     name = "topics"
 
@@ -75,7 +75,7 @@ class TopicBlock(Block):
     async def open(self) -> None:
         runtime = self.runtime
         topics = [each for topic in runtime.app.declared(Topic).values() for each in topic.with_dead_letters]
-        if topics and runtime.ports.log is None:
+        if runtime.ports.log is None:
             raise Unsupported(
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
                 hint="add one that does: etcd+nats, for instance",
@@ -92,7 +92,7 @@ class TopicBlock(Block):
             view.tables.bind(runtime)
         for topic, sender in sending.items():
             self._publishers[topic].sender = self._publishers[sender]
-        if topics and runtime.node:
+        if runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             for subscription in subscriptions:
                 runtime.bindings[Meter, subscription] = Meter("group")
@@ -121,7 +121,7 @@ class TopicBlock(Block):
             for subscription in subscriptions:
                 if subscription.delegates:
                     assist(runtime, self._keys, Handler(runtime, subscription, self._events))
-        elif topics:
+        else:
             await self._compare_partitions()
 
     async def _compare_partitions(self) -> None:

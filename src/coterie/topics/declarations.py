@@ -95,6 +95,7 @@ class TopicDeclarations(Declarations):
                 )
         self.restrict("publish", name, publish)
         self.restrict("subscribe", name, subscribe)
+        self.features.add("topics")
         return self.declare("topic", topic)
 
     def view(

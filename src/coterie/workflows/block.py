@@ -27,7 +27,7 @@ _MAX_COUNTED = 1000
 
 
 class WorkflowBlock(Block):
-    """Runs the workflows of an app. Without any, it does nothing."""
+    """Runs the workflows of an app."""
 
     name = "workflows"
 
@@ -42,8 +42,7 @@ class WorkflowBlock(Block):
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        if app.declared(Workflow):
-            yield Requirement(what=f"the app {app.name!r}, which declares workflows,", several_keys=True)
+        yield Requirement(what=f"the app {app.name!r}, which declares workflows,", several_keys=True)
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
@@ -51,11 +50,10 @@ class WorkflowBlock(Block):
 
     async def open(self) -> None:
         workflows = self.runtime.app.declared(Workflow)
-        if workflows and self.runtime.node:
+        if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)
             self.runtime.workflows = tuple(sorted(workflows))
-        if workflows:
-            self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
+        self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
 
     async def prepare(self) -> None:
         if self._runner is not None:

@@ -89,6 +89,7 @@ class WorkflowDeclarations(Declarations):
                 raise InvalidConfiguration(f"all versions of the workflow {called} need the same per_tenant")
             self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))
             self.restrict("manage", workflow.name, manage)
+            self.features.add("workflows")
             return self.declare("workflow", workflow)
 
         return declare if function is None else declare(function)

@@ -13,7 +13,7 @@ from coterie.context import current
 from coterie.engines.memory.engine import open_engine as open_memory
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.system import SystemClock, SystemEntropy
-from coterie.node import BLOCKS, Node, NodeConfig, NodeStatus, Ports, connect
+from coterie.node import Node, NodeConfig, NodeStatus, Ports, connect
 from coterie.runtime import Block, Runtime
 from coterie.telemetry import Family, gauge
 
@@ -94,7 +94,7 @@ async def test_a_block_of_one_s_own_is_declared_bound_run_drained_measured_and_s
             engines=(engine,),
         )
 
-    blocks = (*BLOCKS, TallyBlock)
+    blocks = [TallyBlock]
     config = NodeConfig(name="one", listen="memory:0", http="off")
     node = Node(app, config, ports=ports("one"), blocks=blocks)
     await node.start()
