@@ -175,6 +175,18 @@ def test_a_program_loads_what_it_declares() -> None:
     assert not loaded & {*INSTALLED, "coterie.coordination.api", "coterie.workflows.api"}
 
 
+def test_a_node_loads_only_the_blocks_of_its_app() -> None:
+    loaded = loaded_by(
+        "import asyncio, coterie, coterie.node as n\n"
+        "async def main():\n"
+        "    node = n.Node(coterie.App('shop'), n.NodeConfig(engine='memory://', http='127.0.0.1:0'))\n"
+        "    await node.start(); await node.close()\n"
+        "asyncio.run(main())"
+    )
+    assert "coterie.services.block" in loaded
+    assert not loaded & {f"coterie.{each}.block" for each in ("topics", "workflows", "actors", "replication")}
+
+
 def test_no_commit_names_a_machine() -> None:
     # Written in parts, so that this file does not name them either.
     words = ["registry." + "npmjs", "pypi." + "org/simple", "/ro" + "ot/", "/wo" + "rk/main"]

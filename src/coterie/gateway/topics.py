@@ -20,9 +20,10 @@ from ..errors import (
     PermissionDenied,
     Unavailable,
 )
-from ..topics import Event, Topic
+from ..topics.events import Event
 from ..topics.positions import Start, parse_start
 from ..topics.reading import Gap, Position
+from ..topics.topic import Topic
 from .access import Access
 from .backend import Backend
 from .config import GatewayConfig

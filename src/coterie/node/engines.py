@@ -32,7 +32,7 @@ from ..ports.external import ExternalTopic
 from ..ports.queue import Queue
 from ..runtime import Block, Declarations, NodeConfig, Ports
 from ..state import Database
-from ..topics import Topic
+from ..topics.topic import Topic
 from .blocks import blocks_of
 from .moved import serve_moved
 from .moved_log import serve_moved_log

@@ -15,8 +15,9 @@ from ..runtime import Block, NodeConfig, Observer, Ports, Runtime
 from ..runtime.addresses import advertised_http
 from ..services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
 from ..telemetry import Family
-from ..topics import Subscription, Topic
 from ..topics.reading import Tail
+from ..topics.subscription import Subscription
+from ..topics.topic import Topic
 from ..version import __version__
 from .metrics import NodeMetrics
 from .opening import open_runtime
