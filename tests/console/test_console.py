@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -96,6 +98,23 @@ def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
     expect(row(page, "checkout/stuck.")).to_be_visible()
 
 
+def test_a_run_is_cancelled_retried_and_signalled(page: Page, shop: Shop) -> None:
+    def status() -> str:
+        return json.loads(shop.shell("coterie workflows show shop.py checkout/costly --json"))["status"]
+
+    shop.buy("costly", sku="samovar")
+    page.goto("#workflows?run=checkout/costly")
+    run = panel(page, "checkout/costly")
+    expect(button(run, "Signal")).to_be_visible()
+    act(run, "Cancel run")
+    expect(run.locator("header")).to_contain_text("Cancelled")
+    assert (status(), shop.call("available", sku="samovar")) == ("cancelled", 999)
+    act(run, "Retry")
+    wait_until(lambda: shop.call("available", sku="samovar") == 998)  # The first step has run again.
+    act(run, "Signal", Value="true")
+    wait_until(lambda: shop.call("shipped", order="costly"))
+
+
 def test_a_bulk_action_changes_only_the_selected_runs(page: Page, shop: Shop) -> None:
     orders = ["bulk-1", "bulk-2", "bulk-3"]
     for order in orders:
@@ -148,6 +167,37 @@ def test_a_partition_shows_in_the_topology_until_it_is_healed(page: Page) -> Non
     expect(page.locator(".topology .down", has_text="shop-2")).to_be_visible()
     act(panel(page, "Faults"), "Heal all")
     expect(page.locator(".topology .down")).to_have_count(0)
+
+
+def test_a_paused_node_stops_until_it_is_woken(page: Page, shop: Shop) -> None:
+    def stopped() -> bool:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T")
+
+    pid = shop.starts("shop-3")[-1]["pid"]
+    page.goto("#chaos")
+    node = row(panel(page, "Nodes"), "shop-3")
+    act(node, "Pause", Seconds="300")
+    wait_until(stopped)
+    act(node, "Wake")
+    assert not stopped()
+    expect(row(panel(page, "Faults"), "Pause shop-3")).to_contain_text("Over")
+
+
+def test_a_slow_link_delays_calls_between_nodes(page: Page, shop: Shop) -> None:
+    page.goto("#chaos")
+    act(row(panel(page, "Network"), "shop-1"), "Slow down", Delay="0.25", Seconds="300")
+    began = time.monotonic()
+    shop.call("pay")
+    assert time.monotonic() - began >= 0.5  # A lower bound holds on a machine of any speed.
+    act(panel(page, "Faults"), "Heal all")
+    expect(row(panel(page, "Faults"), "Slow shop-1")).to_contain_text("Over")
+
+
+def test_a_job_is_paused_and_resumed(page: Page, shop: Shop) -> None:
+    page.goto("#jobs")
+    for label, paused in (("Pause", True), ("Resume", False)):
+        act(panel(page, "close_the_year"), label)
+        assert bool(json.loads(shop.shell("coterie jobs shop.py --json"))["jobs"][0]["paused"]) is paused
 
 
 def test_a_call_keeps_every_digit_and_its_command_does_the_same(page: Page, shop: Shop) -> None:

@@ -7,7 +7,7 @@ import random
 import sys
 from dataclasses import dataclass
 
-from coterie import App, Lease, Retry, step
+from coterie import App, Lease, Retry, step, wait_for
 
 app = App("shop")
 
@@ -26,6 +26,7 @@ class Limits:
 
 
 limits = app.config(Limits)
+approved = app.signal("approved", bool)
 stock = app.map("stock", int)
 repaired = app.map("repaired", bool)
 parcels = app.map("parcels", str)
@@ -62,6 +63,8 @@ async def announce(order: Order) -> None:
 @app.workflow
 async def checkout(order: Order) -> None:
     await step(reserve, order)
+    if order.sku == "samovar":
+        await wait_for(approved)
     await step(charge, order, pivot=True)
     await step(send_invoice, order, retry=Retry(attempts=2))
     await step(announce, order)
@@ -79,6 +82,9 @@ class Shop:
     async def buy(self, order: Order) -> None:
         """Start the checkout of an order."""
         await checkout.start(order, id=order.id)
+
+    async def pay(self) -> None:
+        await payments.charge(Order("", ""))
 
     async def repair(self, order: str) -> None:
         """Let an order succeed from now on."""
