@@ -43,6 +43,7 @@ from .version import __version__ as __version__
 
 if TYPE_CHECKING:
     from .coordination import JobPolicy, Lease, Tick
+    from .crdt import AddWinsSet, Counter, Flag, Mergeable, MultiValue, Record, Register, RemoveWinsSet
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
     from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
     from .runtime.secrets import Secret
@@ -72,6 +73,8 @@ else:
         **dict.fromkeys(("ANYONE", "MEMBERS", "Question", "Role"), "runtime.rules"),
         **dict.fromkeys(("acting_as", "allow", "principal"), "runtime.rules"),
         **dict.fromkeys(("JobPolicy", "Lease", "Tick"), "coordination"),
+        **dict.fromkeys(("AddWinsSet", "RemoveWinsSet", "Counter", "Flag", "MultiValue", "Register"), "crdt"),
+        **dict.fromkeys(("Mergeable", "Record"), "crdt"),
         **dict.fromkeys(("Hedge", "Policy", "Retry", "deadline", "idempotency_key"), "resilience"),
         **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
         **dict.fromkeys(("Database", "Item", "MapChange", "StrongMap", "Transaction"), "state"),
@@ -90,16 +93,19 @@ else:
 __all__ = [
     "ANYONE",
     "MEMBERS",
+    "AddWinsSet",
     "AlreadyExists",
     "App",
     "Cancelled",
     "Conflict",
     "CoterieError",
+    "Counter",
     "Database",
     "DeadlineExceeded",
     "EncryptionKeys",
     "Event",
     "Fenced",
+    "Flag",
     "Handle",
     "Hedge",
     "HeuristicOutcome",
@@ -110,6 +116,8 @@ __all__ = [
     "Lease",
     "LeaseLost",
     "MapChange",
+    "Mergeable",
+    "MultiValue",
     "NotFound",
     "Outcome",
     "Overloaded",
@@ -121,7 +129,10 @@ __all__ = [
     "Question",
     "Quota",
     "RateLimited",
+    "Record",
+    "Register",
     "RemoteError",
+    "RemoveWinsSet",
     "Replicated",
     "Retry",
     "Role",

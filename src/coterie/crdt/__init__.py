@@ -1,0 +1,37 @@
+"""Conflict-free replicated data types: the values of eventual and causal maps. Nothing here does I/O."""
+
+from .counters import Counter
+from .dots import Dot, VersionVector, meet
+from .entries import EMPTY, Delta, Entries, Entry, merge, pack, unpack
+from .kinds import Kind, Mergeable, Record, kind_of
+from .registers import Flag, MultiValue, Register
+from .sets import AddWinsSet, RemoveWinsSet
+from .untyped import collect, conflicts, delete, is_absent, render
+
+__all__ = [
+    "EMPTY",
+    "AddWinsSet",
+    "Counter",
+    "Delta",
+    "Dot",
+    "Entries",
+    "Entry",
+    "Flag",
+    "Kind",
+    "Mergeable",
+    "MultiValue",
+    "Record",
+    "Register",
+    "RemoveWinsSet",
+    "VersionVector",
+    "collect",
+    "conflicts",
+    "delete",
+    "is_absent",
+    "kind_of",
+    "meet",
+    "merge",
+    "pack",
+    "render",
+    "unpack",
+]

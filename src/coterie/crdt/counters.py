@@ -1,0 +1,124 @@
+"""`Counter`: a PN-counter with observed reset.
+
+Each writer keeps a running total. A *run* of additions is identified by the dot of its first one. A reset
+removes the totals that it sees. Their writers may be continuing them concurrently, so it also leaves a
+tombstone for each run, with the amount that no longer counts (compare Weidner and Almeida, "An oblivious
+observed-reset embeddable replicated counter", 2022).
+
+| path      | content                                    |
+|-----------|--------------------------------------------|
+| `c`       | a total: first number of the run, amount   |
+| `c-` run  | a tombstone: last number seen, amount      |
+| `c?`      | a claim: the dots of totals to fold        |
+| `c=`      | a folded total: number of the claim, amount|
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from ..codec import ENCODER, record_decoder
+from ..errors import InvalidArgument
+from . import paths
+from .dots import Positive, VersionVector
+from .entries import Entry
+from .kinds import Mergeable
+
+__all__ = ["RESET", "Counter"]
+
+RESET, _CLAIM, _FOLDED = b"-", b"?", b"="
+_RANGE = range(-(2**63), 2**63)
+
+_read = record_decoder(tuple[Positive, int], "a counter")
+_read_claim = record_decoder(frozenset[tuple[Positive, Positive]], "a counter")
+
+
+class Counter(Mergeable):
+    """An integer that every node can increase and decrease. Every addition counts exactly once.
+
+    It cannot enforce a limit, such as "never below zero". Use a strong map for that.
+    """
+
+    __slots__ = ()
+    _tag = paths.COUNTER
+
+    @property
+    def value(self) -> int:
+        """The sum of all additions that no reset has seen."""
+        return sum(map(self._amount, self._totals()))
+
+    def add(self, amount: int = 1) -> None:
+        """Add `amount`, which may be negative. Raise `InvalidArgument` if a node's total exceeds 64 bits."""
+        draft, path = self._draft(), self._kind.path
+        if type(amount) is not int:
+            raise InvalidArgument(
+                f"a Counter adds integers, not {amount!r}", hint="count in a smaller unit, such as cents"
+            )
+        writer, number = draft.dot
+        own = [entry for entry in draft.entries.at(path) if entry[1] == writer]
+        first, total = _read(own[0][3]) if own else (number, 0)
+        if total + amount not in _RANGE:
+            raise InvalidArgument("the total that one node adds to a Counter must fit in 64 bits")
+        if amount:
+            draft.put(path, ENCODER.encode((first, total + amount)), own)
+
+    def reset(self) -> None:
+        """Subtract the additions that this node has seen. Concurrent additions still count."""
+        draft, path = self._draft(), self._kind.path
+        for entry in self._totals() + draft.entries.at(path + _CLAIM):
+            at, writer, number, content = entry
+            draft.drop([entry])
+            if writer != draft.dot[0] and at != path + _FOLDED:
+                first, total = _read(content) if at == path else (number, 0)
+                draft.put(self._tombstone(writer, first), ENCODER.encode((number, total)))
+
+    def _totals(self) -> tuple[Entry, ...]:
+        return self._entries.at(self._kind.path) + self._entries.at(self._kind.path + _FOLDED)
+
+    def _tombstone(self, writer: int, first: int) -> bytes:
+        return self._kind.path + RESET + paths.DOT.pack(writer, first)
+
+    def _amount(self, entry: Entry) -> int:
+        """Return how much of a total still counts."""
+        first, total = _read(entry[3])
+        resets = self._entries.at(self._tombstone(entry[1], first))
+        if not resets:
+            return total
+        return total - max(_read(each[3]) for each in resets)[1] if entry[0] == self._kind.path else 0
+
+    def _spent(self) -> list[Entry]:
+        """Return the tombstones of runs that have no total here."""
+        needed = {self._tombstone(entry[1], _read(entry[3])[0]) for entry in self._totals()}
+        return [entry for entry in self._entries.under(self._kind.path + RESET) if entry[0] not in needed]
+
+    def _fold(self, stable: VersionVector, ended: Container[int]) -> None:
+        """Take one of two steps that replace the totals of `ended` writers with their sum.
+
+        The first step claims them. Once the claim is stable, every concurrent reset or claim is here, and any
+        later reset sees the claim and cancels the sum as a whole. Only then does the second step write it.
+        """
+        draft, path = self._draft(), self._kind.path
+        claims = draft.entries.at(path + _CLAIM)
+        if not all(stable.covers(claim[1:3]) for claim in claims):
+            return
+        free = {entry[1:3]: entry for entry in self._totals()}
+        for claim in claims:  # Of concurrent claims to a total, the first in this order wins.
+            if claim[1] in ended:
+                draft.drop([claim])
+                return
+            won = [free.pop(dot) for dot in sorted(_read_claim(claim[3])) if dot in free]
+            if claim[1] == draft.dot[0]:
+                amount = sum(map(self._amount, won))
+                if amount in _RANGE:
+                    draft.drop([claim, *won])
+                    draft.put(path + _FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
+                return
+        dots = [dot for dot in free if dot[0] in ended]
+        if len(dots) > 1:
+            draft.put(path + _CLAIM, ENCODER.encode(dots), ())
+
+    def _plain(self) -> int:
+        return self.value
+
+    def __int__(self) -> int:
+        return self.value

@@ -1,0 +1,239 @@
+"""`Mergeable`, the base of all types, `Record`, and `Kind`, which binds a declared type to entries."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args, get_origin, get_type_hints
+
+from ..codec import UNENCODABLE, UNREADABLE, Codec, codec_for, type_name
+from ..errors import CorruptData, InvalidArgument, InvalidConfiguration
+from . import paths
+from .dots import Dot
+from .entries import Delta, Draft, Entries, Entry
+
+__all__ = ["Kind", "Mergeable", "Record", "kind_of"]
+
+M = TypeVar("M", bound="Mergeable")
+
+_MAX_DEPTH = 16
+_UNTYPED = codec_for(Any)
+
+
+class Mergeable:
+    """A value of an eventual or causal map: concurrent changes to it merge without coordination.
+
+    `get` returns a snapshot, which never changes. Only the draft that `update` passes to its function can be
+    changed, and only until the function returns. Any other change raises `InvalidArgument`.
+    """
+
+    __slots__ = ("_kind", "_source")
+    _tag: ClassVar[bytes] = b""
+    _kind: Kind[Any]
+    _source: Entries | Draft
+
+    def __init__(self) -> None:
+        raise InvalidArgument(
+            f"you cannot create a {type(self).__name__}: every key of a map already has an empty one",
+            hint="read it with `await map.get(key)`, and change it with `await map.update(key, fn)`",
+        )
+
+    @classmethod
+    def _declared(cls, kind: Kind[Any]) -> None:
+        """Raise `InvalidConfiguration` if the type cannot be used."""
+
+    @property
+    def _entries(self) -> Entries:
+        source = self._source
+        return source.entries if isinstance(source, Draft) else source
+
+    def _own(self) -> tuple[Entry, ...]:
+        return self._entries.under(self._kind.path)
+
+    def _draft(self) -> Draft:
+        source = self._source
+        if isinstance(source, Draft) and source.open:
+            return source
+        raise InvalidArgument(
+            f"this {self._kind.name} is a read-only snapshot",
+            hint="change it inside the function that you pass to `await map.update(key, fn)`",
+        )
+
+    def _plain(self) -> Any:
+        """Return the value as standard types and elements."""
+        raise NotImplementedError
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, Mergeable):
+            return type(other) is type(self) and bool(self._plain() == other._plain())
+        return bool(self._plain() == other)
+
+    __hash__: ClassVar[None] = None  # type: ignore[assignment]
+
+    def __bool__(self) -> bool:
+        return bool(self._plain())
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._plain()!r})"
+
+
+class Record(Mergeable):
+    """Named fields that merge independently. Each is of a mergeable type, which may be another record.
+
+        class Hour(Record):
+            parts: Counter
+            hottest: Register[float]
+
+    Fields always exist, and start empty. A node keeps and passes on fields that it does not declare.
+    """
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # Type checkers should report misspelled fields.
+
+        def __getattr__(self, name):
+            if name.startswith("_") or name not in self._kind.fields:
+                return object.__getattribute__(self, name)
+            return self._kind.fields[name].view(self._source)
+
+        def __setattr__(self, name, value):
+            if name not in Mergeable.__slots__:
+                raise InvalidArgument(
+                    f"you cannot assign to `{name}` of {type(self).__name__}",
+                    hint=f"call a method of the field, such as `.{name}.set(...)` or `.{name}.add(...)`",
+                )
+            object.__setattr__(self, name, value)
+
+    def _plain(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in self._kind.fields}
+
+    def __bool__(self) -> bool:
+        return any(self._plain().values())
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._plain().items())
+        return f"{type(self).__name__}({fields})"
+
+
+class Kind(Generic[M]):
+    """A declared type, such as `AddWinsSet[str]`. It turns entries into values, and edits into deltas."""
+
+    __slots__ = ("cls", "codec", "fields", "name", "path")
+
+    def __init__(self, cls: type[M], prefix: bytes = b"", codec: Codec[Any] = _UNTYPED) -> None:
+        self.cls: type[M] = cls
+        self.path: bytes = prefix + cls._tag
+        self.codec: Codec[Any] = codec
+        """Of the elements."""
+        self.fields: dict[str, Kind[Any]] = {}
+        self.name: str = cls.__name__ + ("" if codec is _UNTYPED else f"[{type_name(codec.type)}]")
+
+    @property
+    def description(self) -> dict[str, str]:
+        """The name of each type by its field, such as `{"": "Record", "parts": "Counter"}`."""
+        found = {".".join(paths.names(self.path)): "Record" if self.fields else self.name}
+        for field in self.fields.values():
+            found |= field.description
+        return found
+
+    def view(self, entries: Entries | Draft) -> M:
+        """Return the value that `entries` hold, in O(1)."""
+        value = object.__new__(self.cls)
+        value._kind = self
+        value._source = entries
+        return value
+
+    def update(
+        self, entries: Entries, fn: Callable[[M], object], dot: Dot, now_s: float
+    ) -> tuple[Delta | None, Entries]:
+        """Call `fn` with a draft; return the delta, or None if it changed nothing, and the new entries."""
+        draft = Draft(entries, dot, now_s)
+        try:
+            result = fn(self.view(draft))
+        finally:
+            draft.open = False
+        if result is not None:
+            _check_result(result, changed=draft.entries is not entries)
+        return draft.finish()
+
+    def encode(self, element: object) -> bytes:
+        """Return the encoding of an element; raise `InvalidArgument` if it is of another type."""
+        try:
+            return self.codec.encode_valid(element)
+        except InvalidArgument:
+            raise
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"{self.name} cannot store this value: {error}") from error
+
+    def decode(self, data: bytes) -> Any:
+        """Return an element; raise `CorruptData` if it was written as an incompatible type."""
+        try:
+            return self.codec.read(data)
+        except UNREADABLE as error:
+            raise CorruptData(
+                f"{self.name} holds a value of another type: {error}",
+                hint="declare a type that can read it (give new fields defaults), or delete the key",
+            ) from error
+
+
+def _check_result(result: object, *, changed: bool) -> None:
+    """Refuse functions whose change would be lost without notice."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise InvalidArgument(
+            "the function of `update` must not be async", hint="await what you need before you call `update`"
+        )
+    if not changed and not isinstance(result, bool | tuple | list | Mergeable):
+        raise InvalidArgument(
+            "the function of `update` returned a value, but did not change its draft",
+            hint="call a method of the draft, as in `lambda cart: cart.add('apple')`",
+        )
+
+
+def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
+    """Return the kind of `tp`; raise `InvalidConfiguration` if it is not a complete mergeable type."""
+    cls: Any = get_origin(tp) or tp
+    name = type_name(tp) + (f" (of the field `{'.'.join(paths.names(prefix))}`)" if prefix else "")
+    if not isinstance(cls, type) or not issubclass(cls, Mergeable) or cls is Mergeable:
+        raise InvalidConfiguration(
+            f"the type {name} cannot merge concurrent changes",
+            hint=f"use Register[{type_name(tp)}] to let the last writer win, or Counter, Flag, MultiValue, "
+            "AddWinsSet, RemoveWinsSet, Text, Sequence, or a Record of these",
+        )
+    kind: Kind[Any]
+    if issubclass(cls, Record):
+        kind = Kind(cls, prefix)
+        kind.fields = {key: kind_of(held, prefix + paths.field(key)) for key, held in _fields(cls, prefix)}
+    elif get_args(tp):
+        kind = Kind(cls, prefix, codec_for(get_args(tp)[0]))
+    elif hasattr(cls, "__parameters__"):
+        raise InvalidConfiguration(
+            f"the type {name} does not say what it holds", hint="write, for example, AddWinsSet[str]"
+        )
+    else:
+        kind = Kind(cls, prefix)
+    cls._declared(kind)
+    return kind
+
+
+def _fields(cls: type[Record], prefix: bytes) -> list[tuple[str, Any]]:
+    def refusal(reason: str, hint: str) -> InvalidConfiguration:
+        return InvalidConfiguration(f"the record {cls.__name__} {reason}", hint=hint)
+
+    if len(paths.names(prefix)) >= _MAX_DEPTH:
+        raise refusal(f"contains itself, or is nested {_MAX_DEPTH} deep", "refer to other records by key")
+    if getattr(cls, "__parameters__", ()):
+        raise refusal("is generic", "give its fields concrete types")
+    try:
+        hints = get_type_hints(cls, include_extras=True)
+    except NameError as error:
+        raise refusal(f"has an unknown type: {error}", "define the type at the top of a module") from error
+    fields = [(k, tp) for k, tp in hints.items() if get_origin(tp) is not ClassVar and not hasattr(Record, k)]
+    if not fields:
+        raise refusal("has no fields", "subclass Record and annotate some, as in `likes: Counter`")
+    for name, _ in fields:
+        if hasattr(cls, name):
+            raise refusal(f"gives `{name}` a default", "remove it: fields always start empty")
+        if name.startswith("_"):
+            raise refusal(f"has the private field `{name}`", "remove the underscore")
+    return fields

@@ -1,0 +1,123 @@
+"""`AddWinsSet` and `RemoveWinsSet`.
+
+The path of an entry ends in the canonical encoding of its element, which omits fields that have their
+default. So an element keeps its identity when its type gains a field. The content is the full encoding, if
+that differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Set
+from typing import Any, ClassVar, TypeVar
+
+from ..codec import canonical
+from ..errors import InvalidArgument
+from . import paths
+from .kinds import Mergeable
+
+__all__ = ["TOMBSTONE", "AddWinsSet", "RemoveWinsSet"]
+
+E = TypeVar("E")
+
+TOMBSTONE = b"\xc1"
+"""The content that marks a removal. MessagePack never uses this byte."""
+
+
+class _Set(Mergeable, Set[E]):
+    __slots__ = ()
+    _removal: ClassVar[bytes | None]
+
+    def add(self, *elements: E) -> None:
+        """Add elements; raise `InvalidArgument` if one is of another type."""
+        draft = self._draft()
+        for element in elements:
+            draft.put(*self._entry(element))
+
+    def remove(self, *elements: E) -> None:
+        """Remove elements. They need not be in the set."""
+        draft = self._draft()
+        for element in elements:
+            path = self._entry(element)[0]
+            if self._kind.codec.has_objects and not draft.entries.at(path):
+                # Another version may have added it, with fields that this version does not see.
+                for other, encoded in self._members().items():
+                    if self._kind.decode(encoded) == element:
+                        draft.put(other, self._removal)
+            draft.put(path, self._removal)
+
+    def clear(self) -> None:
+        """Remove all elements that this node has seen."""
+        draft = self._draft()
+        for path in self._members():
+            draft.put(path, self._removal)
+
+    def _entry(self, element: object) -> tuple[bytes, bytes]:
+        """Return the path and the content for an element."""
+        kind = self._kind
+        encoded = kind.encode(element)
+        if type(element) in {str, int, bytes}:
+            return kind.path + encoded, b""
+        identity = canonical(kind.decode(encoded))
+        return kind.path + identity, encoded if kind.codec.has_objects and encoded != identity else b""
+
+    def _members(self) -> dict[bytes, bytes]:
+        """Return the encoded elements by their paths."""
+        entries, start = self._own(), len(self._kind.path)
+        removed = {path for path, _, _, content in entries if content == TOMBSTONE}
+        return {path: content or path[start:] for path, _, _, content in entries if path not in removed}
+
+    def __contains__(self, element: object) -> bool:
+        try:
+            contents = [entry[3] for entry in self._entries.at(self._entry(element)[0])]
+        except InvalidArgument:
+            return False
+        return bool(contents) and TOMBSTONE not in contents
+
+    def __iter__(self) -> Iterator[E]:
+        return map(self._kind.decode, self._members().values())
+
+    def __len__(self) -> int:
+        return len(self._members())
+
+    def __bool__(self) -> bool:
+        return len(self) > 0
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Set) and len(self) == len(other) and all(each in self for each in other)
+
+    __hash__: ClassVar[None] = None  # type: ignore[assignment]
+
+    @classmethod
+    def _from_iterable(cls, elements: Iterable[Any], /) -> frozenset[Any]:
+        return frozenset(elements)  # The result of `|`, `&`, `-` and `^`.
+
+    def _plain(self) -> list[E]:
+        return list(self)
+
+    def __repr__(self) -> str:
+        elements = ", ".join(map(repr, self))
+        return f"{type(self).__name__}({elements and '{' + elements + '}'})"
+
+
+class AddWinsSet(_Set[E]):
+    """A set in which an addition wins over a concurrent removal: an observed-remove set.
+
+    It reads like a `frozenset`, and iterates in the same order on every node. `add`, `remove` and `in` take
+    O(log n), and `len` takes O(n). A removed element leaves nothing behind.
+    """
+
+    __slots__ = ()
+    _tag = paths.ADD_WINS
+    _removal = None
+
+
+class RemoveWinsSet(_Set[E]):
+    """A set in which a removal wins over a concurrent addition. Otherwise it is like `AddWinsSet`.
+
+    A node that has seen the removal can add the element again. A removal leaves a tombstone until every
+    replica has seen it.
+    """
+
+    __slots__ = ()
+    _tag = paths.REMOVE_WINS
+    _removal = TOMBSTONE

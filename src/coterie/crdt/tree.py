@@ -1,0 +1,115 @@
+"""A persistent B-tree of entries: a change copies one path from the root, and older versions stay valid.
+
+Nodes split when they overflow and disappear when they are empty, but are never rebalanced
+(Sen and Tarjan, "Deletion without rebalancing in multiway search trees", 2014).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+__all__ = ["Entry", "Tree", "between", "build", "first", "insert", "remove"]
+
+Entry: TypeAlias = tuple[bytes, int, int, bytes]
+"""Path, writer, number and content. The first three identify it."""
+
+_Bound: TypeAlias = tuple[Any, ...]
+"""The first fields of an entry. It sorts before every entry that starts with them."""
+
+WIDTH = 64
+
+
+@dataclass(slots=True)
+class Branch:
+    """An inner node. `bounds[i]` separates `children[i]` from `children[i + 1]`."""
+
+    bounds: tuple[_Bound, ...]
+    children: tuple[Tree, ...]
+    size: int
+
+    def __len__(self) -> int:
+        return self.size
+
+
+Tree: TypeAlias = tuple[Entry, ...] | Branch
+
+
+def build(entries: tuple[Entry, ...]) -> Tree:
+    """Return the tree of sorted `entries`."""
+    if len(entries) <= WIDTH:
+        return entries
+    step = WIDTH
+    while step * WIDTH < len(entries):
+        step *= WIDTH
+    children = tuple(build(entries[at : at + step]) for at in range(0, len(entries), step))
+    return Branch(tuple(entry[:3] for entry in entries[step::step]), children, len(entries))
+
+
+def between(tree: Tree, low: _Bound, high: _Bound) -> tuple[Entry, ...]:
+    """Return the entries from `low` up to `high`, in order."""
+    while not isinstance(tree, tuple):
+        children = tree.children[bisect_right(tree.bounds, low) : bisect_left(tree.bounds, high) + 1]
+        if len(children) != 1:
+            return tuple([entry for child in children for entry in between(child, low, high)])
+        tree = children[0]
+    return tree[bisect_left(tree, low) : bisect_left(tree, high)]
+
+
+def first(tree: Tree, low: _Bound) -> Entry | None:
+    """Return the first entry from `low` on, if there is one."""
+    if isinstance(tree, tuple):
+        at = bisect_left(tree, low)
+        return tree[at] if at < len(tree) else None
+    for child in tree.children[bisect_right(tree.bounds, low) :]:
+        if found := first(child, low):
+            return found
+    return None
+
+
+def insert(tree: Tree, entry: Entry) -> Tree:
+    """Return `tree` with `entry`, which it must not hold yet."""
+    tree = _insert(tree, entry)
+    return _split(tree) or tree
+
+
+def _insert(tree: Tree, entry: Entry) -> Tree:
+    if isinstance(tree, tuple):
+        entries = list(tree)
+        entries.insert(bisect_left(tree, entry), entry)
+        return tuple(entries)
+    bounds, children = tree.bounds, list(tree.children)
+    at = bisect_right(bounds, entry)
+    children[at] = _insert(children[at], entry)
+    if halves := _split(children[at]):
+        children[at : at + 1] = halves.children
+        bounds = bounds[:at] + halves.bounds + bounds[at:]
+    return Branch(bounds, tuple(children), tree.size + 1)
+
+
+def _split(tree: Tree) -> Branch | None:
+    """Return a branch with the two halves of a node, if the node is too wide."""
+    if len(tree if isinstance(tree, tuple) else tree.children) <= WIDTH:
+        return None
+    half = WIDTH // 2
+    if isinstance(tree, tuple):
+        return Branch((tree[half][:3],), (tree[:half], tree[half:]), len(tree))
+    left = Branch(tree.bounds[: half - 1], tree.children[:half], sum(map(len, tree.children[:half])))
+    right = Branch(tree.bounds[half:], tree.children[half:], tree.size - left.size)
+    return Branch((tree.bounds[half - 1],), (left, right), tree.size)
+
+
+def remove(tree: Tree, identity: tuple[bytes, int, int]) -> Tree:
+    """Return `tree` without an entry; `tree` itself if it does not hold the entry."""
+    if isinstance(tree, tuple):
+        at = bisect_left(tree, identity)
+        return tree[:at] + tree[at + 1 :] if at < len(tree) and tree[at][:3] == identity else tree
+    bounds, children = list(tree.bounds), list(tree.children)
+    at = bisect_right(bounds, identity)
+    children[at] = remove(children[at], identity)
+    if children[at] is tree.children[at]:
+        return tree
+    if not children[at]:
+        del children[at], bounds[max(at - 1, 0)]
+    return Branch(tuple(bounds), tuple(children), tree.size - 1) if bounds else children[0]
