@@ -72,12 +72,24 @@ class Backend:
         raise NotImplementedError
 
     async def invoke(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> Any:
         return await self.shop.buy(arguments.order)
 
     def stream(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> AsyncIterator[Any]:
         raise NotImplementedError
 

@@ -30,6 +30,7 @@ from .errors import (
     KeyReused,
     LeaseLost,
     NotFound,
+    NotHereYet,
     Outcome,
     Overloaded,
     Parked,
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
     from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
     from .runtime.secrets import Secret
+    from .runtime.sessions import Session
     from .runtime.tenancy import Quota, as_tenant
     from .services import Replicated, idempotent, limit, policy, priority, quorum
     from .state import Database, Item, MapChange, StrongMap, Transaction
@@ -69,6 +71,7 @@ else:
 
     _BLOCKS = {
         "Secret": "runtime.secrets",
+        "Session": "runtime.sessions",
         **dict.fromkeys(("Quota", "as_tenant"), "runtime.tenancy"),
         **dict.fromkeys(("ANYONE", "MEMBERS", "Question", "Role"), "runtime.rules"),
         **dict.fromkeys(("acting_as", "allow", "principal"), "runtime.rules"),
@@ -119,6 +122,7 @@ __all__ = [
     "Mergeable",
     "MultiValue",
     "NotFound",
+    "NotHereYet",
     "Outcome",
     "Overloaded",
     "Parked",
@@ -137,6 +141,7 @@ __all__ = [
     "Retry",
     "Role",
     "Secret",
+    "Session",
     "Signal",
     "Sliding",
     "SqlConnection",

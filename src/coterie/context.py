@@ -24,7 +24,9 @@ __all__ = [
     "current",
     "enter",
     "leave",
+    "load_session",
     "note_failure",
+    "save_session",
     "trace_ids",
 ]
 
@@ -73,6 +75,9 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     request_id: str | None = None
     """The `X-Request-Id` of the HTTP request that led to the call, if it had one."""
 
+    wants_causal: bool = False
+    """Whether the answer should carry the causal context back. Older nodes do not pass this field on."""
+
 
 class Call(msgspec.Struct, eq=False):
     """The call that the running code serves, or the root call of a node or of a connection.
@@ -93,6 +98,8 @@ class Call(msgspec.Struct, eq=False):
     """The `coterie.runtime.Execution` that the running code belongs to, if its effects are to happen once."""
     span: Any = None
     """The `coterie.telemetry.tracing.Span` that the running code belongs to; None if it is not traced."""
+    session: Any = None
+    """The causal `coterie.Session` that the running code belongs to; None in apps without causal maps."""
 
     @property
     def principal(self) -> Principal | None:
@@ -114,8 +121,9 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
     here = CURRENT.get(_NOWHERE)
     until = here.deadline if deadline is None else deadline
     inner = Call(
-        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.span
-    )
+        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.span,
+        here.session,
+    )  # fmt: skip
     return inner, CURRENT.set(inner)
 
 
@@ -136,6 +144,18 @@ def current() -> Call:
             "this handle was used outside of a running node",
             hint="call it from a service, or inside `async with app.connect():`",
         ) from None
+
+
+def save_session() -> str:
+    """Return the causal context of the running code, to store with what it causes. Empty if it has none."""
+    session = CURRENT.get(_NOWHERE).session
+    return "" if session is None else str(session.save())
+
+
+def load_session(saved: str) -> None:
+    """Let the running code depend on a context that `save_session` has returned."""
+    if saved and (session := CURRENT.get(_NOWHERE).session) is not None:
+        session.load(saved)
 
 
 class TraceIds(NamedTuple):

@@ -27,6 +27,7 @@ __all__ = [
     "KeyReused",
     "LeaseLost",
     "NotFound",
+    "NotHereYet",
     "NotRunning",
     "Outcome",
     "Overloaded",
@@ -103,6 +104,13 @@ class Unavailable(CoterieError):
     """The system cannot answer and be sure that the answer is right, so it refuses to answer."""
 
     code = "unavailable"
+
+
+class NotHereYet(Unavailable):
+    """This replica has not yet received changes to causal maps that the session has already seen."""
+
+    code = "not_here_yet"
+    default_outcome = Outcome.NOT_APPLIED
 
 
 class DeadlineExceeded(CoterieError):

@@ -318,6 +318,8 @@ class JobRunner:
                 execution = self._execution(tick)
                 span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
                 CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
+                if (sessions := CURRENT.get().bindings.get("sessions")) is not None:
+                    CURRENT.get().session = sessions.start()
                 with (
                     entered(span),
                     self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,

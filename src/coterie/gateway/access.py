@@ -26,12 +26,17 @@ _PREFLIGHT = [
         b"access-control-allow-headers",
         (
             b"authorization, content-type, coterie-timeout, idempotency-key, "
-            b"traceparent, tracestate, x-request-id"
+            b"traceparent, tracestate, x-request-id, coterie-seen, coterie-stale"
         ),
     ),
     (b"access-control-max-age", b"600"),
 ]
-_EXPOSED = [(b"access-control-expose-headers", b"retry-after, www-authenticate, x-request-id, server-timing")]
+_EXPOSED = [
+    (
+        b"access-control-expose-headers",
+        b"retry-after, www-authenticate, x-request-id, server-timing, coterie-seen",
+    )
+]
 
 
 class Access:

@@ -86,6 +86,7 @@ class Gateway:
         self._config = config
         self._mounted = mounted
         self._tracer = None if runtime is None else runtime.operations.tracer
+        self._sessions = None if runtime is None else runtime.bindings.get("sessions")
         self._access = _access(config, runtime, mounted=mounted)
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
@@ -212,15 +213,20 @@ class Gateway:
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
             if method.streaming:
                 timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
+        session = self._sessions and exchange.resume(self._sessions.start())
         body = await read_body(receive, headers, self._config.max_body_bytes)
         given = arguments(method, headers, body)
         guard.called(timeout_s, watch_now=method.streaming)
         if method.streaming:
             self._access.watch_revocation(exchange, guard)
-            items = self._backend.stream(method, given, timeout_s=timeout_s, metadata=call_metadata)
+            items = self._backend.stream(
+                method, given, timeout_s=timeout_s, metadata=call_metadata, session=session
+            )
             await send_stream(exchange, method, items)
             return
-        result = await self._backend.invoke(method, given, timeout_s=timeout_s, metadata=call_metadata)
+        result = await self._backend.invoke(
+            method, given, timeout_s=timeout_s, metadata=call_metadata, session=session
+        )
         guard.answered()
         await exchange.respond(200, JSON, method.result.encode_json(result))
 

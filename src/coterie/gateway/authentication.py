@@ -18,8 +18,9 @@ from .access import OPEN_PATHS, Access, check_same_site, unauthorized
 from .config import GatewayConfig
 from .exchange import PEER, Exchange
 from .guard import RequestGuard
-from .login import SESSION, Login, cookie
+from .login import SESSION, Login
 from .problems import HttpError
+from .request import cookie
 
 if TYPE_CHECKING:
     from .oidc import Issuer
@@ -94,7 +95,7 @@ class AuthenticatingAccess(Access):
 
     async def _by_browser(self, exchange: Exchange) -> None:
         """Use what a browser sends by itself, whichever page makes the request."""
-        if self._login is not None and (text := cookie(exchange, SESSION)):
+        if self._login is not None and (text := cookie(exchange.headers, SESSION)):
             with suppress(PermissionDenied):  # Without a session, the user is asked to log in again.
                 session = await self._login.sessions.verify(text)
                 exchange.principal, exchange.expires = session.principal, session.expires

@@ -69,7 +69,13 @@ class Backend(Protocol):
         ...
 
     async def invoke(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> Any:
         """Call a method and return its typed result.
 
@@ -79,7 +85,13 @@ class Backend(Protocol):
         ...
 
     def stream(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> AsyncIterator[Any]:
         """Call a streaming method and iterate over its typed items, for at most `timeout_s`.
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 from http import HTTPStatus
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from ..context import Metadata, Principal
 from ..telemetry.tracing import Span
 from .problems import HttpError
 from .request import Headers, Scope, Send
+
+if TYPE_CHECKING:
+    from ..runtime.sessions import Session
 
 __all__ = [
     "DRAINS",
@@ -93,6 +96,13 @@ class Exchange:
         self.status = status
         # The response to HEAD has the length of the body, but not the body.
         await self._send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
+
+    def resume(self, session: Session) -> Session:
+        """Continue the client's causal session as `session`. The response gets its new token."""
+        from .sessions import resume_session
+
+        self._send = resume_session(session, self.scope, self._send)
+        return session
 
     async def answer_other_method(self, allowed: bytes) -> None:
         """Answer OPTIONS with the `allowed` methods; raise a 405 for any other method."""

@@ -22,11 +22,12 @@ from ..security.permission_block import describe
 from .access import check_same_site
 from .config import GatewayConfig
 from .exchange import Exchange
+from .request import cookie
 
 if TYPE_CHECKING:
     from .oidc import Issuer
 
-__all__ = ["SESSION", "Login", "cookie"]
+__all__ = ["SESSION", "Login"]
 
 SESSION = "__Host-coterie"
 _VERIFIER = "__Host-coterie-login"
@@ -80,7 +81,7 @@ class Login:
         parts = [element("button", "Log in with this link", id="in")]
         if "/login/oidc" in self.routes:
             parts.append(element("a", "Log in with your identity provider", href="login/oidc"))
-        if cookie(exchange, SESSION):
+        if cookie(exchange.headers, SESSION):
             parts.append(element("button", "Log out", id="out"))
         parts.append(element("span", element("code", "coterie login"), " prints a link that works once."))
         parts.append(element("strong", "", id="error", role="alert"))
@@ -118,7 +119,7 @@ class Login:
 
     async def _callback(self, issuer: Issuer, exchange: Exchange) -> None:
         query = dict(parse_qsl(exchange.scope["query_string"].decode("latin-1")))
-        verifier, client = cookie(exchange, _VERIFIER), issuer.config.client_id
+        verifier, client = cookie(exchange.headers, _VERIFIER), issuer.config.client_id
         state = _hashed(f"state {verifier}").encode()
         if not verifier or not hmac.compare_digest(query.get("state", "").encode(), state):
             raise PermissionDenied("this browser did not start this login", hint="start again at /login")
@@ -146,18 +147,9 @@ class Login:
 
     async def _log_out(self, exchange: Exchange) -> None:
         with suppress(PermissionDenied):
-            await self.sessions.verify(cookie(exchange, SESSION), consume=True)
+            await self.sessions.verify(cookie(exchange.headers, SESSION), consume=True)
         _set_cookie(exchange, SESSION, "", 0)
         await exchange.respond(204, [], b"")
-
-
-def cookie(exchange: Exchange, name: str) -> str:
-    """Return the value of a cookie, or an empty string."""
-    for pair in exchange.headers.get(b"cookie", b"").decode("latin-1").split(";"):
-        found, _, value = pair.strip(" ").partition("=")
-        if found == name:
-            return value
-    return ""
 
 
 def _set_cookie(exchange: Exchange, name: str, value: str, seconds: float, same_site: str = "Strict") -> None:

@@ -25,6 +25,7 @@ __all__ = [
     "Send",
     "arguments",
     "check_head",
+    "cookie",
     "idempotency_key",
     "read_body",
     "signature",
@@ -213,6 +214,15 @@ def timeout(headers: Headers, method: MethodSpec, config: GatewayConfig) -> floa
             hint="for instance `Coterie-Timeout: 2.5`",
         )
     return float(text)
+
+
+def cookie(headers: Headers, name: str) -> str:
+    """Return the value of a cookie, or an empty string."""
+    for pair in headers.get(b"cookie", b"").decode("latin-1").split(";"):
+        found, _, value = pair.strip(" ").partition("=")
+        if found == name:
+            return value
+    return ""
 
 
 def idempotency_key(headers: Headers) -> str | None:

@@ -21,6 +21,10 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
     def uses(feature: str) -> bool:
         return app is None or feature in app.features
 
+    if uses("sessions"):
+        from ..runtime.sessions import SessionBlock
+
+        yield SessionBlock
     yield from (MembershipBlock, DetectionBlock, StateBlock, LimitBlock, CoordinationBlock, ServiceBlock)
     if uses("workflows"):
         from ..workflows import WorkflowBlock

@@ -8,8 +8,10 @@ import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
+from msgspec.structs import replace
+
 from ..admin.facts import NodeStatus
-from ..context import CURRENT, Call
+from ..context import CURRENT
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..runtime.config import resolve
 from .opening import open_runtime
@@ -55,9 +57,7 @@ async def connect(
     ) as runtime:
         call = runtime.call
         if timeout_s is not None:
-            call = Call(
-                call.node, call.bindings, asyncio.get_running_loop().time() + timeout_s, span=call.span
-            )
+            call = replace(call, deadline=asyncio.get_running_loop().time() + timeout_s)
         token = CURRENT.set(call)
         try:
             yield Connection(runtime)

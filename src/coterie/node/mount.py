@@ -112,6 +112,11 @@ class MountedNode:
             await send(message)
 
         try:
+            if (sessions := CURRENT.get().bindings.get("sessions")) is not None:
+                from ..gateway.sessions import resume_session
+
+                CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=sessions.start()))
+                send = resume_session(CURRENT.get().session, scope, send)
             await app(scope, receive, sending)
         except Exception as error:
             found = None if begun else problem_of(error, self._app.errors)

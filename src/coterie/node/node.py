@@ -254,14 +254,30 @@ class Node:
         return self.runtime.ports.clock
 
     async def invoke(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> Any:
-        return await self._dispatcher.invoke(method, arguments, timeout_s=timeout_s, metadata=metadata)
+        return await self._dispatcher.invoke(
+            method, arguments, timeout_s=timeout_s, metadata=metadata, session=session
+        )
 
     def stream(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> AsyncIterator[Any]:
-        return self._dispatcher.stream(method, arguments, timeout_s=timeout_s, metadata=metadata)
+        return self._dispatcher.stream(
+            method, arguments, timeout_s=timeout_s, metadata=metadata, session=session
+        )
 
     @property
     def _dispatcher(self) -> Dispatcher:

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from ..ports.wire import Channel, Wire
+
+if TYPE_CHECKING:
+    from .session_calls import SessionChannel
+    from .sessions import Session
 
 __all__ = ["Channels"]
 
@@ -23,6 +28,14 @@ class Channels(dict[str, Channel]):
     def __missing__(self, address: str) -> Channel:
         channel = self[address] = self._wire.connect(address)
         return channel
+
+    def within(self, session: Session | None, address: str) -> Channel | SessionChannel:
+        """Return the channel for one call to `address` that carries `session` there and back."""
+        if session is None:
+            return self[address]
+        from .session_calls import SessionChannel
+
+        return SessionChannel(self[address], session)
 
     def retain(self, addresses: Iterable[str]) -> None:
         """Begin to close the channels to all other addresses, except those with calls under way."""

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 from ..errors import InvalidConfiguration
 
 if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
     from ..codec import EncryptionKeys
     from .operations import Observer
     from .rules import Action, Grant, Role, Rule, Who
     from .secrets import Secret
+    from .sessions import Session
     from .tenancy import Quota
 
 __all__ = ["Declarations", "Startable", "checked_function", "checked_name"]
@@ -140,6 +142,24 @@ class Declarations:
             raise InvalidConfiguration("app.tenants takes quotas", hint="such as Quota(calls_per_s=100)")
         self.features.add("tenants")
         self.declare("quotas of", Quotas(quota, named))
+
+    def session(
+        self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
+    ) -> AbstractAsyncContextManager[Session]:
+        """Run an `async with` block, and all that it calls, in a causal session.
+
+        `seen` is the token `Session.seen` of a session to continue, or `""` for a new one. Without it, the
+        current session continues. An operation waits up to `wait_s` seconds for a replica that is behind, and
+        then raises `NotHereYet`. With `stale`, a read returns older data instead. Raises `InvalidArgument`
+        for a malformed token.
+        """
+        from .sessions import open_session
+
+        return open_session(seen, wait_s, stale=stale)
+
+    def forward_sessions(self) -> None:
+        """Carry causal sessions through HTTP, events and workflows without declaring a causal map here."""
+        self.features.add("sessions")
 
     def restrict(self, action: Action, target: str, who: Who | None) -> None:
         """Add the rule of a declaration, if it has one. Blocks call this for `allow=`, `read=` and so on."""

@@ -176,8 +176,10 @@ class _Guard:
         if metadata.principal is not None:
             who = self._for_tenant(who, metadata.principal.tenant)
         request.target = target
-        # A request id is free text that would appear in this app's logs.
-        request.metadata = msgspec.structs.replace(metadata, principal=who, request_id=None)
+        # A request id is free text that would appear in this app's logs. A session belongs to one app.
+        request.metadata = msgspec.structs.replace(
+            metadata, principal=who, request_id=None, causal=None, wants_causal=False
+        )
         return True
 
     def _for_tenant(self, who: Principal, tenant: str) -> Principal:

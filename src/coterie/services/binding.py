@@ -115,12 +115,12 @@ class ServiceBinding:
             self._remote.refresh(router, now)
         metadata = None if here.metadata is None else _outgoing(here)
         peer = None
-        if metadata is None or not self._remote.too_old(metadata):
+        if here.session is None and (metadata is None or not self._remote.too_old(metadata)):
             peer = router.only or router.choose(
                 (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
             )
         if peer is None:
-            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs))
+            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs, here))
             return await self._remote.run(pending)
         load = peer.load
         load.pending += 1
@@ -129,7 +129,7 @@ class ServiceBinding:
                 sent[0], sent[1], timeout_s=timeout_s, metadata=metadata
             )
         except BaseException as error:  # noqa: BLE001 - raised there if it cannot be repeated
-            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs))
+            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs, here))
             pause_s = self._remote.failed(pending, peer, error, now, timeout_s)
         else:
             ended = time()
@@ -155,7 +155,7 @@ class ServiceBinding:
         if deadline <= now:
             raise too_late(method, Outcome.NOT_APPLIED)
         sent = method.encode_call(args, kwargs)
-        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs))
+        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
         if plan.throttle is None:
             return await ask_quorum(remote, pending, quorum)
         ask = partial(ask_quorum, remote, pending, quorum)
@@ -167,13 +167,15 @@ class ServiceBinding:
         sent: tuple[str, bytes],
         metadata: Metadata | None,
         deadline: float,
-        given: tuple[tuple[Any, ...], dict[str, Any]],
+        given: tuple[tuple[Any, ...], dict[str, Any], Call],
     ) -> Pending:
         until = min(deadline, self._time() + self._patience_s)
-        args, kwargs = given
+        args, kwargs, here = given
         values = (*args, *kwargs.values())
         key = plan.key(args, kwargs)
-        return Pending(plan, sent, metadata, deadline=deadline, until=until, key=key, values=values)
+        return Pending(
+            plan, sent, metadata, deadline=deadline, until=until, key=key, values=values, session=here.session
+        )
 
     def _managed(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
@@ -197,7 +199,7 @@ class ServiceBinding:
         plan.budget.fresh += 1
         if method.keeps_replies:
             metadata = _keyed(metadata, _key_for(method, here) or self._entropy.identifier())
-        return self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs)))
+        return self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
 
     async def stream(
         self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
@@ -211,10 +213,10 @@ class ServiceBinding:
             return
         plan, remote = self._plans[method.name], self._remote
         deadline = math.inf if here.deadline is None else here.deadline
-        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs))
+        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
         while True:
             peer = await remote.find(pending)
-            channel, began = self._channels[peer.address], self._time()
+            channel, began = self._channels.within(here.session, peer.address), self._time()
             timeout_s = None if here.deadline is None else here.deadline - began
             started = counted = False
             replies: Any = channel.stream(
@@ -289,6 +291,7 @@ class ServiceBinding:
 def _callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
     """Return the call that a method in this process serves. If it is not sampled, it starts no traces."""
     inner = Call(here.node, here.bindings, deadline, metadata)
+    inner.session = here.session
     if here.span is not None and here.span.trace_id:
         inner.span = here.span
     return inner

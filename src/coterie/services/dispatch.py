@@ -111,7 +111,8 @@ class Dispatcher:
         self._ledger = ledger
         self._operations = operations or Operations()
         self._spans = ServerSpans(self._operations.tracer, errors)
-        self._slow_s, self._traces_all = self._spans.slow_s, self._spans.always
+        self._sessions = "sessions" in bindings
+        self._slow_s, self._inspects_all = self._spans.slow_s, self._spans.always or self._sessions
         self._control = control or Control()
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
@@ -273,24 +274,36 @@ class Dispatcher:
             statistics.ended(self._time() - began)
 
     async def invoke(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> Any:
         """Call a hosted method with typed arguments (either Struct of `method`) and return its result.
 
         Raises what the method raises, and `DeadlineExceeded` after `timeout_s`.
         """
         until = self._loop_time() + timeout_s
-        here = Call(self._node, self._bindings, until, metadata)
+        here = Call(self._node, self._bindings, until, metadata, session=session)
         run = partial(self.run, self._methods[method.target], _astuple(arguments), here, _unchanged)
         work = self._spans.serve(run, method, here, "internal")
         return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
 
     def stream(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> AsyncIterator[Any]:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s
-        here = Call(self._node, self._bindings, until, metadata)
+        here = Call(self._node, self._bindings, until, metadata, session=session)
         items = self.iterate(self._methods[method.target], _astuple(arguments), here, _unchanged, until=until)
         return self._spans.stream(items, method, here, "internal")
 
@@ -306,11 +319,18 @@ class Dispatcher:
         except (*UNREADABLE, NotFound) as error:
             raise self._unreadable(hosted, request.target, error) from error
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
-        if (request.metadata is not None or self._traces_all) and self._spans.wanted(here):
-            return self._spans.serve(
-                partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here
-            )
-        return self.run(hosted, arguments, here, hosted.encode)
+        if request.metadata is None and not self._inspects_all:
+            return self.run(hosted, arguments, here, hosted.encode)
+        work = self._spans.serve(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
+        if self._in_session(here):
+            from ..runtime.session_calls import answer
+
+            return answer(here, work, self._failure)
+        return work
+
+    def _in_session(self, here: Call) -> bool:
+        """A node without causal maps still passes on the session of its caller."""
+        return self._sessions or (here.metadata is not None and here.metadata.wants_causal)
 
     async def _answer_control(self, target: str, body: bytes) -> bytes:
         answer = await self._control.reply(target, body)
@@ -322,7 +342,12 @@ class Dispatcher:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)
         here = Call(self._node, self._bindings, request.deadline, request.metadata)
         items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
-        return self._spans.stream(items, hosted.spec, here)
+        items = self._spans.stream(items, hosted.spec, here)
+        if self._in_session(here):
+            from ..runtime.session_calls import answer_stream
+
+            return answer_stream(here, items, self._failure)
+        return items
 
     def accept(self, target: str, body: bytes, *, streaming: bool = False) -> tuple[Hosted, tuple[Any, ...]]:
         """Return the method and the arguments of a call; raise a refusal if this node does not know them."""

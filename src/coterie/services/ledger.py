@@ -32,7 +32,7 @@ import msgspec
 
 from ..background import Background, cancel_and_wait
 from ..codec import UNREADABLE
-from ..context import CURRENT, current
+from ..context import CURRENT, current, load_session, save_session
 from ..errors import (
     Conflict,
     CorruptData,
@@ -75,6 +75,8 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
     reply: bytes | None = None
     failure: tuple[str, str, str, str, bytes] | None = None
     """Code, message, hint, outcome and detail of a declared error."""
+    seen: str = ""
+    """The causal context at the end of the call, for those who get the reply again."""
 
     @property
     def kept(self) -> bool:
@@ -278,7 +280,7 @@ class ReplyLedger:
                 self._end_later(ending)
             raise
         else:
-            final = _Record(claim.digest, claim.claim, reply)
+            final = _Record(claim.digest, claim.claim, reply, None, save_session())
             ending = _Ending(stored, claim.claim, version, final, journal=execution.records)
             if not await self._end(ending):
                 raise self._not_kept(stored)
@@ -297,7 +299,7 @@ class ReplyLedger:
             return None  # Not an answer: the next call runs the method again.
         sent = self._errors.to_failure(error)
         failure = (sent.code, sent.message, sent.hint, sent.outcome.value, sent.detail)
-        return _Record(claim.digest, claim.claim, None, failure)
+        return _Record(claim.digest, claim.claim, None, failure, save_session())
 
     async def _settled(self, method: MethodSpec, stored: str, digest: bytes) -> _Record | None:
         """Wait for the reply of another call; return its record, or None if the claim is gone without one."""
@@ -332,6 +334,7 @@ class ReplyLedger:
         )
 
     def _replayed(self, record: _Record) -> bytes:
+        load_session(record.seen)
         if record.failure is not None:
             code, message, hint, outcome, detail = record.failure
             raise self._errors.from_failure(

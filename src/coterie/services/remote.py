@@ -68,6 +68,7 @@ class Pending:
         "metadata",
         "plan",
         "retry",
+        "session",
         "target",
         "tried",
         "unknown",
@@ -87,7 +88,9 @@ class Pending:
         until: float,
         key: str | None,
         values: tuple[Any, ...] = (),
+        session: Any = None,
     ) -> None:
+        self.session: Any = session
         self.plan: MethodPlan = plan
         self.target: str = call[0]
         self.body: bytes = call[1]
@@ -173,7 +176,7 @@ class Remote:
             plan.tell(PolicyEventKind.ATTEMPT, target=peer.address, attempt=call.attempt)
         load.pending += 1
         try:
-            channel = self._channels[peer.address]
+            channel = self._channels.within(call.session, peer.address)
             reply = await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
         except BaseException as error:
             self.note_failure(plan, peer, error, began, timeout_s)

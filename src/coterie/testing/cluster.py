@@ -137,3 +137,4 @@ class Cluster:
             # What the app itself is bound to shows `app.asgi()` that it needs no node of its own.
             self._call.node, self._call.bindings = first.name, {**first.call.bindings, self.app: first}
             self._call.span = first.call.span
+            self._call.session = self._call.session or first.call.session

@@ -31,9 +31,11 @@ ONLY = "only"
 """The header that names the one group that is to get an event again."""
 OMITTED = "coterie-omitted"
 """The header of a dead letter that only says where its event is, because that is too large to copy."""
+SEEN = "coterie-seen"
+"""The header with the causal context of the publisher."""
 RESERVED = frozenset({NUMBER, ONLY})
 """The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
-_HIDDEN = RESERVED | {TOMBSTONE[0]}
+_HIDDEN = RESERVED | {TOMBSTONE[0], SEEN}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
 

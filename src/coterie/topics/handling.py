@@ -22,7 +22,7 @@ from ..runtime import Operation, Runtime
 from ..telemetry import Counter, Meter
 from ..telemetry.logs import redact, unexpected
 from ..telemetry.tracing import UNTRACED, Span, Tracer
-from .events import OMITTED, RESERVED, encode, event_of
+from .events import OMITTED, RESERVED, SEEN, encode, event_of, header
 from .subscription import Subscription
 from .tracing import processing
 
@@ -61,6 +61,7 @@ class Handler:
         self.tracer: Tracer | None = runtime.operations.tracer
         self._runtime = runtime
         self._counter = counter
+        self._sessions = runtime.bindings.get("sessions")
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
 
     def count(self, what: str, events: int = 1) -> None:
@@ -94,6 +95,9 @@ class Handler:
         runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
         CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution, span=span))
         events = execution.events
+        if self._sessions is not None:  # Anybody may write the headers of an external topic.
+            saved = () if topic.at else (header(each.record, SEEN) for each in events)
+            CURRENT.get().session = self._sessions.start(*saved)
         if topic.per_tenant:
             owner = Principal("node", "", topic.tenant_of(events[0].record.key))
             CURRENT.get().metadata = Metadata(principal=owner)

@@ -17,11 +17,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from ..background import Background
+from ..context import load_session
 from ..errors import InvalidArgument
 from ..ports.log import Segment, Stored
 from ..runtime.tenancy import tenant_prefix
 from .appending import size_of
-from .events import ONLY, Event, event_of, header, number_of
+from .events import ONLY, SEEN, Event, event_of, header, number_of
 from .outages import OUTAGES
 from .positions import Start, start_of
 
@@ -143,6 +144,7 @@ class Tail(Generic[E]):
                 if isinstance(found, Gap):
                     _log.warning("a reader of %r misses events of partition %d: %s", self.topic, *found)
                 else:
+                    load_session(reader.seen)
                     yield found
 
     async def close(self) -> None:
@@ -197,6 +199,8 @@ class Reader(Generic[E]):
         self.changed: asyncio.Event = asyncio.Event()
         """Set while there may be something to read."""
         self.changed.set()
+        self.seen: str = ""
+        """The causal context of the last event."""
         self._tail = tail
         self._key = None if key is None else owner + key
         self._owner = owner
@@ -239,6 +243,7 @@ class Reader(Generic[E]):
         if wanted and not position.repeats(stored) and not header(record, ONLY):
             try:
                 found = event_of(await topic.decoded(record), topic.name, partition, stored)
+                self.seen = "" if topic.at else header(record, SEEN)
             except InvalidArgument as error:
                 found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
         number = position.after(self._page.popleft()).number

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from ..codec import UNENCODABLE, Codec, codec_for, type_name
 from ..codec.encryption import EncryptionKeys, MissingKey
-from ..context import current
+from ..context import CURRENT, current
 from ..errors import (
     CorruptData,
     CoterieError,
@@ -28,7 +28,7 @@ from ..ports.store import Put, validate_key
 from ..runtime import checked_name
 from ..runtime.tenancy import tenant_of, tenant_prefix
 from ..telemetry.tracing import UNTRACED
-from .events import Event, escaped
+from .events import SEEN, Event, escaped, with_header
 from .formats import Format, Json, MessagePack, Pending, when_ready
 from .positions import checked_start
 from .subscription import Options, Start, Subscribing, Subscription
@@ -243,7 +243,10 @@ class Topic(Generic[E]):
         if self.encrypt is not None:
             random = self.binding().entropy.secret
             value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
-        return Record(value, key, _merged(own, headers) if headers else (*own.items(),))
+        record = Record(value, key, _merged(own, headers) if headers else (*own.items(),))
+        call = CURRENT.get(None)
+        seen = call is not None and call.session is not None and not self.at and call.session.save()
+        return with_header(record, SEEN, seen) if seen else record
 
     def _scope(self, key: str) -> str:
         return f"topic/{self._ruled_as}/{self.tenant_of(key)}"

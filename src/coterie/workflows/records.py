@@ -23,6 +23,7 @@ from ..runtime.names import quoted
 __all__ = [
     "FOREVER_S",
     "LATEST",
+    "SEEN",
     "UNDO",
     "UNTIL",
     "Cause",
@@ -46,6 +47,8 @@ FOREVER_S = 100 * 366 * 86400.0
 """The longest sleep, and the timeout of a wait that has none."""
 LATEST = 10**10
 """A time in seconds that no run reaches: so all have ten digits, and `LATEST` less a time sorts backwards."""
+SEEN = "~seen"
+"""The entry of a mailbox that holds the causal context of its signals. No signal has this name."""
 UNTIL = "-until"
 """How the key of a record ends that only says until when the run waits."""
 UNDO = "-undo"
@@ -114,6 +117,8 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """How long it took there, with all attempts."""
     copied: bool = False
     """Whether another run has done the step: this one never undoes it."""
+    seen: str = ""
+    """The causal context of the run after the step."""
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -139,6 +144,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Who started it, unless that was the app itself."""
     trace: tuple[str, str, str] | None = None
     """The `traceparent`, `tracestate` and request id of whatever started it."""
+    seen: str = ""
+    """The causal context when it started, began its last turn, or ended."""
     due: float = 0.0
     """When it continues, while it is due."""
     ready: bool = False

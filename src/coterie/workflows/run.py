@@ -35,13 +35,14 @@ from ..telemetry.tracing import UNTRACED, Span
 from .body import PlayedBody, Stuck
 from .ownership import SILENT, OwnedRun, is_cancelled
 from .player import Continued, JournalOver, Left, Lost, Player
-from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of
+from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
 from .steps import Body, ContinueCall, Coro, SleepCall, StepCall, StepExecution, WaitCall, isolated
 from .tracing import playing, starting, stepping
 from .waits import Waits
 from .workflow import Workflow
 
 if TYPE_CHECKING:
+    from ..runtime.sessions import Session
     from .runner import Runner
 
 __all__ = ["Run"]
@@ -78,6 +79,14 @@ class Run(OwnedRun, Player):
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
         self._waits: Waits | None = None
         self._span: Span | None = None
+        sessions = node.bindings.get("sessions")
+        self.session: Session | None = sessions and sessions.start(head.seen)
+        """The causal session that all its steps share."""
+
+    @property
+    def seen(self) -> str:
+        """The causal context to store with the run."""
+        return self.head.seen if self.session is None else self.session.save()
 
     @property
     def waits(self) -> Waits:
@@ -161,7 +170,11 @@ class Run(OwnedRun, Player):
         finally:
             body.close()
         self.check_replayed()
-        await (self.end(status=Status.DONE, result=result) if cause is None else self._compensate(cause))
+        await (
+            self.end(status=Status.DONE, result=result, seen=self.seen)
+            if cause is None
+            else self._compensate(cause)
+        )
         return False
 
     async def _compensate(self, cause: Cause) -> None:
@@ -177,7 +190,9 @@ class Run(OwnedRun, Player):
         for step in sorted(self.done, key=lambda call: call.position, reverse=True):
             await self._do(step, undoes=True)
         await self.end(
-            status=Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED, cause=cause
+            status=Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED,
+            cause=cause,
+            seen=self.seen,
         )
 
     async def _continue(self, call: ContinueCall) -> None:
@@ -191,6 +206,7 @@ class Run(OwnedRun, Player):
         await self.next_turn(
             workflow=workflow.name,
             patches=workflow.patches,
+            seen=self.seen,
             trace=starting(
                 self.node.operations.tracer, None, workflow.name, self.head.id
             ),  # Or it never ends.
@@ -201,6 +217,8 @@ class Run(OwnedRun, Player):
 
     async def _concluded(self, record: Record) -> Record:
         """Return a record once all other databases in the step's transaction have committed too."""
+        if self.session is not None and record.detail:
+            self.session.load(read_detail(record.detail).seen)
         if record.global_id:
             others: GlobalTransactions = self.node.bindings[GlobalTransactions]
             try:
@@ -313,7 +331,17 @@ class Run(OwnedRun, Player):
         until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         execution = StepExecution(self, key, key.removesuffix(UNDO), own)
         span, metadata = stepping(self._span, self.head, name, number)
-        CURRENT.set(Call(node.name, node.bindings, until, metadata, execution=execution, span=span))
+        CURRENT.set(
+            Call(
+                node.name,
+                node.bindings,
+                until,
+                metadata,
+                execution=execution,
+                span=span,
+                session=self.session,
+            )
+        )
         with span or UNTRACED:
             working: Any = function(*isolated(call.arguments))
             if not asyncio.iscoroutine(working):
@@ -374,7 +402,7 @@ class Run(OwnedRun, Player):
     def _detail(self, call: StepCall, attempts: int, began: float, cause: Cause | None = None) -> bytes:
         now = self.node.clock.time()
         took_s = now - began if now > began else 0.0
-        return encode(Detail(now, self.payloads.mark(call.digest), cause, attempts, took_s))
+        return encode(Detail(now, self.payloads.mark(call.digest), cause, attempts, took_s, seen=self.seen))
 
     def _is_transient(self, function: object, error: BaseException) -> bool:
         """Return whether another attempt may succeed. Declared errors and failed children are final."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from ..background import backoff_s, wait_at_most
-from ..context import CURRENT, Principal, current
+from ..context import CURRENT, Principal, current, save_session
 from ..errors import (
     Cancelled,
     Conflict,
@@ -36,6 +36,7 @@ from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query
 from .queues import Queue
 from .records import (
+    SEEN,
     Cause,
     Head,
     Status,
@@ -146,6 +147,7 @@ class Runs:
             queued=queue is not None and due <= now,
             attributes=options.attributes,
             principal=_caller(),
+            seen=save_session(),
             trace=starting(self.operations.tracer, CURRENT.get(None), workflow.name, id_),
         )
 
@@ -398,6 +400,9 @@ class Runs:
                     f"the run {path} has yet to take {len(pending)} signals",
                     hint=f"send {name!r} again later",
                 )
+            if (sessions := self._runtime.bindings.get("sessions")) is not None:
+                seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
+                pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
             put, unchanged = Put(place, encode([*pending, (name, sealed)])), Check(place, version_of(entry))
             waits = name in head.signals
             commit = Commit((put,), (), (unchanged, Check(self.keys.head(path), version)))

@@ -13,7 +13,7 @@ from ..ports.store import Check, Commit, Put, version_of
 from ..runtime import Record
 from .keys import joined
 from .player import Left
-from .records import FOREVER_S, UNTIL, Detail, Status, encode, read_signals
+from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_signals
 from .runs import LOOK_S
 from .steps import Coro, SleepCall, StepCall, WaitCall
 
@@ -81,9 +81,11 @@ class Waits:
             value, taking = b"", Commit()
             if first is not None:
                 mail.remove(first)
+                if run.session is not None:
+                    run.session.load(dict(mail).get(SEEN, b"").decode())
                 value = run.payloads.open(first[1])
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
-            record = Record(call.name, value, encode(Detail(self._clock.time())))
+            record = Record(call.name, value, encode(Detail(self._clock.time(), seen=run.seen)))
             checks = (*run.journal.conditions(key).checks, unchanged)
             recording = Commit((await run.put(key, record),), (), checks)
             if await run.commit(joined(recording, taking)) is not None:

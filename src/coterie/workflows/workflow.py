@@ -14,7 +14,7 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cas
 import msgspec
 
 from ..codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
-from ..context import current, note_failure
+from ..context import current, load_session, note_failure
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
 from ..runtime import Execution, checked_function, checked_name, current_step
 from ..runtime.tenancy import tenant_prefix
@@ -70,6 +70,7 @@ class Handle(Generic[R]):
         """
         runs = await self._runs()
         head = await runs.wait(self.path)
+        load_session(head.seen)
         if head.status is Status.DONE:
             # The run may be one of another version.
             began: Workflow[..., R] = runs.workflows.get(head.workflow, self.workflow)

@@ -193,7 +193,13 @@ class SampleBackend:
         self.calls = itertools.count(1)
 
     async def invoke(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> Any:
         self.shop.seen = metadata
         try:
@@ -203,7 +209,13 @@ class SampleBackend:
             raise DeadlineExceeded(f"{method.target} took longer than {timeout_s} s") from None
 
     async def stream(
-        self, method: MethodSpec, arguments: Any, *, timeout_s: float, metadata: Metadata | None
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Any = None,
     ) -> AsyncIterator[Any]:
         self.shop.seen = metadata
         async with contextlib.aclosing(self._call(method, arguments)) as items:

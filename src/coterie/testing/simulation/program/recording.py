@@ -16,6 +16,7 @@ from ....errors import CoterieError, Outcome
 from ....node import Ports
 from ....ports.store import Batch, Change, Commit, Entry, Page, Store, StoreGuarantees, Watch
 from ....ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
+from ....runtime.session_calls import unwrap
 from .evidence import FencedWrite, Seen
 from .notebook import TAG_BYTES, Notebook
 
@@ -291,7 +292,7 @@ class _RecordedChannel:
         book.ok(call)
         if metadata is not None and metadata.idempotency_key is not None:
             keyed = book.under(_method(target), metadata.idempotency_key, metadata.principal)
-            keyed.replies.append((call, bytes(reply)))
+            keyed.replies.append((call, unwrap(bytes(reply))[1]))
         return reply
 
     async def stream(
