@@ -37,6 +37,7 @@ from .errors import (
     PermissionDenied,
     RateLimited,
     RemoteError,
+    SplitApart,
     Unavailable,
 )
 from .ports import SqlConnection
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     from .runtime.sessions import Session
     from .runtime.tenancy import Quota, as_tenant
     from .services import Replicated, idempotent, limit, policy, priority, quorum
-    from .state import Database, Item, MapChange, StrongMap, Transaction
+    from .state import Database, Item, MapChange, Split, StrongMap, Transaction
     from .topics import Event, Sliding, Topic, Tumbling
     from .workflows import (
         Handle,
@@ -80,7 +81,7 @@ else:
         **dict.fromkeys(("Mergeable", "Record"), "crdt"),
         **dict.fromkeys(("Hedge", "Policy", "Retry", "deadline", "idempotency_key"), "resilience"),
         **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
-        **dict.fromkeys(("Database", "Item", "MapChange", "StrongMap", "Transaction"), "state"),
+        **dict.fromkeys(("Database", "Item", "MapChange", "Split", "StrongMap", "Transaction"), "state"),
         **dict.fromkeys(("Event", "Sliding", "Topic", "Tumbling"), "topics"),
         **dict.fromkeys(("Handle", "Signal", "Query", "Workflow"), "workflows"),
         **dict.fromkeys(("gather", "now", "patched", "sleep", "step", "step_key", "wait_for"), "workflows"),
@@ -144,6 +145,8 @@ __all__ = [
     "Session",
     "Signal",
     "Sliding",
+    "Split",
+    "SplitApart",
     "SqlConnection",
     "StrongMap",
     "Tick",

@@ -49,6 +49,10 @@ CHECKS: Mapping[str, Check] = {
         "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
         "them.",
     ),
+    "split_database": Check(
+        "critical", "state", "coterie splits TARGET",
+        "The app cannot use these entries. Those in the split's other databases are not affected.",
+    ),
     "deadlock": Check(
         "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
         "These tasks wait until one of them times out. Releasing one lock frees the others; its holder's "

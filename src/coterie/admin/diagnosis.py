@@ -22,6 +22,7 @@ from ..topics.facts import GroupFacts
 from ..workflows.records import Head
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
+from .splits import SplitSummary
 from .text import counted, span
 
 __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
@@ -68,6 +69,7 @@ class Facts:
     jobs: list[JobState] = field(default_factory=list)
     parked: list[Head] = field(default_factory=list)
     transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
+    splits: list[SplitSummary] = field(default_factory=list)
     dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
     """The group and the error of each, by topic."""
     groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
@@ -267,6 +269,14 @@ def _transactions(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def _splits(facts: Facts) -> Iterator[Finding]:
+    for split in facts.splits:
+        for each in split.databases:
+            if each.problem:
+                summary = f"The database {each.url or each.id} of the split {split.name}: {each.problem}"
+                yield finding("split_database", summary, split.name)
+
+
 def _logs(facts: Facts) -> Iterator[Finding]:
     # Steps, handlers and jobs are retried, and have findings of their own if that does not help.
     covered = {"coterie.workflows", "coterie.topics", "coterie.coordination"}
@@ -283,7 +293,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies),
-    *(_locks, _jobs, _workflows, _topics, _transactions, _logs),
+    *(_locks, _jobs, _workflows, _topics, _transactions, _splits, _logs),
 )
 
 

@@ -27,6 +27,7 @@ from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .facts import NodeFacts
 from .logs import errors
 from .registry import query
+from .splits import splits
 
 __all__ = ["Diagnosis", "doctor", "gather"]
 
@@ -71,6 +72,7 @@ async def gather(runtime: Runtime) -> Facts:
         _nodes(runtime, facts),
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
+        read("splits", _splits(runtime, facts)),
         read("transactions", _transactions(runtime, facts)),
         *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
     )
@@ -106,6 +108,10 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
 async def _transactions(runtime: Runtime, facts: Facts) -> None:
     if (coordinator := runtime.bindings.get(GlobalTransactions)) is not None:
         facts.transactions = await coordinator.records()
+
+
+async def _splits(runtime: Runtime, facts: Facts) -> None:
+    facts.splits = await splits(runtime)
 
 
 async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:

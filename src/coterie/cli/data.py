@@ -99,7 +99,7 @@ def import_(target: str, source: str, running: bool, replace: bool, json_: bool,
     COTERIE_SOURCE for the source, COTERIE_ENGINE for the engine.
     """
     app, config, _ = load(target, options)
-    if source in {config.engine, config.store}:
+    if source in {config.engine, config.store_url}:
         raise InvalidArgument("the source is the engine itself", hint="name another one with --engine URL")
 
     async def body() -> Difference:
@@ -139,7 +139,10 @@ def compare_(target: str, source: str, json_: bool, **options: Any) -> None:
     app, config, _ = load(target, options)
 
     async def body() -> Difference:
-        async with _open(source, app.name, config) as data, open_data(app.name, config) as engine:
+        async with (
+            _open(source, app.name, config) as data,
+            open_data(app.name, config, reading=True) as engine,
+        ):
             return await compare(data, engine, _Progress("compared"))
 
     found = run_async(body())

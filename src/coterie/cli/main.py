@@ -39,6 +39,7 @@ _COMMANDS = {
     "log-level": ("log_level", "Show or change what running nodes log."),
     "top": ("top", "Show the load of nodes, methods, topics and workflows, live."),
     "map": ("maps", "Read and write strong maps."),
+    "splits": ("splits", "Show and move the partitions of maps that span several databases."),
     "data": ("data", "Move the data of an app to another engine, or keep it in a file."),
     "rekey": ("rekey", "Re-encrypt stored values after a key rotation."),
     "locks": ("locks", "Show who holds and waits for locks, and who waits for whom."),

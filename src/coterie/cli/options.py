@@ -19,6 +19,7 @@ from ..node import Connection, NodeConfig, connect
 from ..ports import Store, mask_url
 from ..runtime import Runtime
 from ..runtime.config import Setting, resolve
+from ..runtime.store_urls import main_url
 from ..runtime.tenancy import as_tenant
 from .output import echo
 from .program import program_error
@@ -90,9 +91,22 @@ as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="
 tenant: Callable[[F], F] = click.option("--tenant", metavar="NAME", help="Act on the data of this tenant.")
 """`connected` applies it."""
 
+
+def _stores(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> str | None:
+    """Join all `--store` options into one setting. Of several main databases, the last one counts."""
+    main = [each for each in given if main_url(each)]
+    return " ".join(main[-1:] + [each for each in given if each not in main]) if given else None
+
+
 _ENGINE = (
     click.option("--engine", metavar="URL", help="The engine; by default sqlite:///.coterie/<app>.db."),
-    click.option("--store", metavar="URL", help="The engine for state, if another than --engine."),
+    click.option(
+        "--store",
+        metavar="[NAME=]URL",
+        multiple=True,
+        callback=_stores,
+        help="The engine for state, if not --engine. NAME=URL,URL: the databases of a split.",
+    ),
     click.option("--log", metavar="URL", help="The engine for events, if another than --engine."),
     click.option("--wire", metavar="URL", help="NATS servers that carry the calls between nodes."),
     click.option("--tunnel", metavar="URL", help="NATS servers that carry connections to nodes behind NAT."),
@@ -235,7 +249,7 @@ def note_exposed(settings: list[Setting]) -> None:
 
 def place_of(app: App, config: NodeConfig) -> str:
     """Return the URL of the engine that keeps the app's state, without its secrets."""
-    return mask_url(config.store or config.engine_url(app.name))
+    return mask_url(config.store_url or config.engine_url(app.name))
 
 
 async def note_if_empty(store: Store, app: App, config: NodeConfig) -> None:

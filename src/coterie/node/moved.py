@@ -9,7 +9,8 @@ import msgspec
 
 from ..codec import record_decoder
 from ..errors import Conflict, Fenced, Outcome, Unavailable
-from ..ports.store import ABSENT, Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
+from ..ports.store import Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
+from ..runtime.versions import rebased
 
 __all__ = ["Ends", "Move", "MovedStore", "move_key", "read_move", "serve_moved", "write_move"]
 
@@ -100,17 +101,11 @@ class MovedStore:
         return Entry(entry.key, entry.value, entry.version + self._base, entry.lease)
 
     async def commit(self, commit: Commit) -> int:
-        base, replace = self._base, msgspec.structs.replace
+        base = self._base
         for fence in commit.fences:
             if fence.token <= base:
                 raise Fenced(f"the token {fence.token} of the fence {fence.name!r} {_BEFORE}")
-        for check in commit.checks:
-            if ABSENT < check.version <= base:
-                raise Conflict(f"{check.key!r} has another version: {check.version} {_BEFORE}")
-        if commit.checks or commit.ranges:
-            checks = (replace(each, version=max(each.version - base, ABSENT)) for each in commit.checks)
-            ranges = (replace(each, revision=each.revision - base) for each in commit.ranges)
-            commit = replace(commit, checks=tuple(checks), ranges=tuple(ranges))
+        commit = rebased(commit, base, _BEFORE)
         try:
             return await self._inner.commit(commit) + base
         except Conflict as error:

@@ -9,7 +9,15 @@ import msgspec
 
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from .blocks import blocks_of
-from .engines import check_guarantees, open_credentials, open_databases, open_ports, open_topics, open_wire
+from .engines import (
+    check_guarantees,
+    has_splits,
+    open_credentials,
+    open_databases,
+    open_ports,
+    open_topics,
+    open_wire,
+)
 from .tracing import TracingBlock
 
 __all__ = ["open_runtime"]
@@ -35,6 +43,7 @@ async def open_runtime(
     `Unavailable`, each of which says what to do.
     """
     async with AsyncExitStack() as stack:
+        split = "splits" in app.features or bool(config.split_urls)
         if ports is None:
             from ..engines.system import SystemClock, SystemEntropy
 
@@ -44,6 +53,11 @@ async def open_runtime(
             stack.push_async_callback(wire.close)
             ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
             ports = msgspec.structs.replace(ports, credentials=credentials)
+            split = split or await has_splits(app.name, ports.store)
+        if split:
+            from .splits import SplitBlock, with_splits
+
+            ports, blocks = await with_splits(app, config, ports, stack), (SplitBlock, *blocks)
         blocks = (*blocks_of(app), *blocks)
         if config.tracing == "on":
             blocks = (TracingBlock, *blocks)

@@ -22,6 +22,7 @@ from ..ports import mask_url
 from ..ports.engine import RotatingUrl
 from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
+from .store_urls import main_url, split_urls
 
 if TYPE_CHECKING:
     from .secrets import Secret
@@ -41,7 +42,7 @@ class NodeConfig:
     engine: str = field(default="", repr=False)
     """The URL of the engine; empty for SQLite in the data directory."""
     store: str = field(default="", repr=False)
-    """The URL of the engine for state, when it is not `engine`."""
+    """The URL of the engine for state, when it is not `engine`; then `NAME=URL,URL` for each split."""
     log: str = field(default="", repr=False)
     """The URL of the engine for events, when it is not `engine`."""
     wire: str = field(default="", repr=False)
@@ -195,8 +196,8 @@ class NodeConfig:
             raise InvalidConfiguration(f"log_format must be text, color or json, not {self.log_format!r}")
 
     def _check_urls(self) -> None:
-        for name in ("engine", "store", "log"):
-            url = getattr(self, name)
+        split_urls(self.store)
+        for name, url in {"engine": self.engine, "store": self.store_url, "log": self.log}.items():
             if url and ":" not in url:
                 raise InvalidConfiguration(
                     f"{name} must be a URL, not {mask_url(url)!r}",
@@ -217,6 +218,16 @@ class NodeConfig:
     def engine_url(self, app: str) -> str:
         """Return the URL of the engine, with the default filled in for the app of that name."""
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
+
+    @property
+    def store_url(self) -> str:
+        """The URL of the main database in `store`; empty if that is `engine`."""
+        return main_url(self.store)
+
+    @property
+    def split_urls(self) -> Mapping[str, tuple[str, ...]]:
+        """The URLs of the databases of each split in `store`, by its name."""
+        return split_urls(self.store)
 
     def certificate_directory(self, app: str) -> Path:
         """Return where the host's certificate is, or would be."""
@@ -352,7 +363,8 @@ def _check_lines(versions: tuple[str, ...]) -> None:
 
 def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
     places = {(url.partition(":")[0], url.partition("@")[2] or url) for url in (first, versions[0])}
-    if versions[0] != first and (len(places) > 1 or not find_engine(first).rotates_login):
+    moved = len(places) > 1 or split_urls(first) != split_urls(versions[0])
+    if versions[0] != first and (moved or not find_engine(first).rotates_login):
         raise InvalidConfiguration("this change of the URL needs a restart of the node")
 
 

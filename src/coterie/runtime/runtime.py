@@ -44,6 +44,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     engines: tuple[Engine, ...]
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
+    shards: Mapping[str, Store] = {}
+    """Databases of split maps that are open already, by URL. The node opens the others itself."""
 
 
 class Runtime:

@@ -4,6 +4,7 @@ from .block import StateBlock
 from .declarations import StateDeclarations
 from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
 from .maps import Item, MapBinding, MapChange, StrongMap
+from .split import Split
 from .transactions import Scanning, Transaction, Transactional, TransactionBinding, scans
 from .two_phase import Database
 
@@ -15,6 +16,7 @@ __all__ = [
     "MapChange",
     "NeedsOwnCommit",
     "Scanning",
+    "Split",
     "StateBlock",
     "StateDeclarations",
     "StrongMap",

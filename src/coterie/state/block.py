@@ -16,6 +16,7 @@ from ..runtime import (
 from ..telemetry import Family, gauge
 from .maps import MapBinding, StrongMap
 from .observed import ObservedStore
+from .split import Split
 from .transactions import Scanning, Transactional, TransactionBinding
 from .two_phase import Coordinator, Database
 
@@ -56,11 +57,14 @@ class StateBlock(Block):
         operations, entropy = runtime.operations, runtime.ports.entropy
         prefix = f"{runtime.app.name}/map/"
         store: Store = runtime.ports.store
+        router = runtime.bindings.get(Split)
         if operations.tracer or operations.observed("read") or operations.observed("commit"):
             store = ObservedStore(store, prefix, operations)
         for name, declared in runtime.app.declared(StrongMap).items():
+            own = f"{prefix}{name}/"
+            shard_key = router.shard_key if router and router.split_of(own) else None
             runtime.bindings[declared] = MapBinding(
-                store=store, prefix=f"{prefix}{name}/", entropy=entropy, operations=operations
+                store=store, prefix=own, entropy=entropy, operations=operations, shard_key=shard_key
             )
         runtime.bindings[Transactional] = TransactionBinding(
             store=store, entropy=entropy, operations=operations, coordinator=self._coordinator

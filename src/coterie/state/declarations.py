@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from .. import state
+from ..errors import InvalidConfiguration
 from ..ports.guarantees import Durability
 from ..runtime.declarations import Declarations, checked_function, checked_name
 
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from ..codec import EncryptionKeys
     from ..runtime.rules import Who
     from .maps import StrongMap
+    from .split import Split
     from .transactions import Transaction, Transactional
     from .two_phase import Database
 
@@ -41,18 +43,35 @@ class StateDeclarations(Declarations):
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
+        split: Split | None = None,
     ) -> StrongMap[V]:
         """Declare a strong map of values of type `tp`.
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
         With `encrypt`, values are stored encrypted. With `per_tenant`, each tenant has its own entries.
+        With `split`, the entries are spread over the databases of that split.
         """
         self.restrict("read", name, read)
         self.restrict("write", name, write)
         checked_name("a map", name)
         mapping = state.StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
-        return self.declare("map", mapping)
+        if split is not None and split not in self.declared(state.Split).values():
+            raise InvalidConfiguration(f"split must be a result of this app's app.split(...), not {split!r}")
+        self.declare("map", mapping)
+        if split is not None:
+            split.maps.append(name)
+        return mapping
+
+    def split(self, name: str, *, until: str = "") -> Split:
+        """Declare a split: strong maps that `--store NAME=URL,URL` spreads over several databases.
+
+        The text of a key before the first `until` is its shard key; without `until`, the whole key is.
+        Entries with the same shard key stay together, in all maps of the split. A transaction with two shard
+        keys raises `SplitApart`, even on one database. `until` cannot change once the data is spread.
+        """
+        self.features.add("splits")
+        return self.declare("split", state.Split(name, until))
 
     @property
     def databases(self) -> Mapping[str, Database]:

@@ -54,6 +54,8 @@ class MapBinding(msgspec.Struct, frozen=True, kw_only=True):
     """What the keys of this map begin with in the store."""
     entropy: Entropy
     operations: Operations = msgspec.field(default_factory=Operations)
+    shard_key: Callable[[str, bool], str] | None = None
+    """Of a split map: returns the shard key of a key in the store, or with true, of a prefix."""
 
 
 class StrongMap(Generic[V]):
@@ -329,6 +331,11 @@ class StrongMap(Generic[V]):
         if binding.operations.has_rules:
             binding.operations.authorize(action, self.name, key)
         return binding, binding.prefix + key
+
+    def shard_key(self, stored: str) -> str:
+        """Return what keys in the store must have in common to share a commit; empty unless it is split."""
+        binding: MapBinding = current().bindings[self]
+        return binding.shard_key(stored, False) if binding.shard_key else ""
 
     def locate_prefix(self, prefix: str) -> tuple[MapBinding, str]:
         """Return the same for the keys that start with `prefix`, which may be empty."""

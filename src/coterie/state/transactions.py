@@ -34,6 +34,7 @@ from ..runtime import (
 )
 from .fencing import Fencing, all_of, commit_fenced
 from .maps import Item, MapBinding, StrongMap
+from .split import apart
 from .two_phase import Coordinator, Database, Decision
 
 __all__ = ["Transaction", "TransactionBinding", "Transactional", "scans"]
@@ -87,6 +88,7 @@ class Transaction:
         "_puts",
         "_ranges",
         "_reads",
+        "_shard",
         "_store",
         "_unread",
     )
@@ -105,6 +107,7 @@ class Transaction:
         """What is put without being read here, to entries that have fields which this version lacks."""
         self._events: list[tuple[Put, Callable[[], None]]] = []
         self._ended = False
+        self._shard = ""
 
     @overload
     async def get(self, mapping: StrongMap[V], key: str) -> V | None: ...
@@ -134,11 +137,11 @@ class Transaction:
         """
         self._check_own_commit()
         binding, start = mapping.locate_prefix(prefix)
-        self._check(mapping, binding)
+        self._check(mapping, binding, start, is_prefix=True)
         # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
         wanted = limit + len(self._deletes)
         while True:
-            page = await _unapplied(self._store.scan(start, limit=wanted))
+            page = await unapplied(self._store.scan(start, limit=wanted))
             last = page.entries[-1].key if page.more else ""
             items = self._items(mapping, binding, page, start, last)
             if len(items) >= limit or not page.more or wanted >= _MOST_SCANNED:
@@ -234,7 +237,7 @@ class Transaction:
         return self._puts.keys() | self._deletes
 
     def _read(self, stored: str) -> Awaitable[Entry | None]:
-        return _unapplied(self._store.get(stored))
+        return unapplied(self._store.get(stored))
 
     def _check_own_commit(self) -> None:
         """Raise unless this transaction is open, and does not share its commit with others."""
@@ -249,11 +252,19 @@ class Transaction:
 
     def _stored(self, mapping: StrongMap[Any], key: str, action: Literal["read", "write"]) -> str:
         binding, stored = mapping.locate(key, action)
-        self._check(mapping, binding)
+        self._check(mapping, binding, stored)
         return stored
 
-    def _check(self, mapping: StrongMap[Any], binding: MapBinding) -> None:
+    def _check(
+        self, mapping: StrongMap[Any], binding: MapBinding, stored: str, is_prefix: bool = False
+    ) -> None:
         self._check_open()
+        if binding.shard_key is not None:
+            self._check_own_commit()
+            shard = binding.shard_key(stored, is_prefix)
+            if self._shard not in {"", shard}:
+                raise apart(self._shard, shard)
+            self._shard = shard
         if binding.store is not self._store:
             raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
 
@@ -288,7 +299,7 @@ class Transaction:
             commit = await step.add_to(commit, result, "" if decision is None else decision.id)
             self._fences.append(step.owner)
         committing = commit_fenced(self._store, commit, all_of(self._fences))
-        return await (committing if commit.puts or commit.deletes else _unapplied(committing))
+        return await (committing if commit.puts or commit.deletes else unapplied(committing))
 
     async def _close(self) -> None:
         """Roll back what has not committed in other databases."""
@@ -310,13 +321,13 @@ class Transaction:
         if len(self._reads) < 2 and not self._ranges:
             return True
         try:
-            await _unapplied(self._store.commit(Commit((), (), self._checks(), ranges=tuple(self._ranges))))
+            await unapplied(self._store.commit(Commit((), (), self._checks(), ranges=tuple(self._ranges))))
         except Conflict:
             return False
         return True
 
 
-async def _unapplied(read: Awaitable[T]) -> T:
+async def unapplied(read: Awaitable[T]) -> T:
     """Return the result of something that writes nothing: if it fails, nothing was applied."""
     try:
         return await read

@@ -36,9 +36,14 @@ class Cluster:
 
     `engine` is the URL of the engine that the nodes share, or `"sqlite"` for one in a temporary folder. By
     default it is the memory of the process, unless the app needs writes that outlive more than that.
+
+    `store` names the databases of splits, as in `"customers=memory://a,memory://b"`. By default a split
+    stays in the engine.
     """
 
-    def __init__(self, app: App, *, nodes: int = 3, lease_s: float = 1.0, engine: str | None = None) -> None:
+    def __init__(
+        self, app: App, *, nodes: int = 3, lease_s: float = 1.0, engine: str | None = None, store: str = ""
+    ) -> None:
         self.app = app
         self.nodes: list[Node] = []
         self.network: MemoryNetwork = MemoryNetwork()
@@ -51,6 +56,9 @@ class Cluster:
         self._clock: Clock = SystemClock()
         self._entropy = SystemEntropy()
         self._url = engine
+        self.store: str = store
+        """The databases of splits, for the nodes that start from now on."""
+        self._shards: dict[str, Store] = {}
         self._engine: Engine | None = None
         self._resources: AsyncExitStack = AsyncExitStack()
         self._call: Call = Call("cluster", {})
@@ -97,6 +105,7 @@ class Cluster:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
         self._started += 1
         name = f"{self.app.name}-{self._started}"
+        await self._open_shards()
         ports = Ports(
             clock=self._clock,
             entropy=self._entropy,
@@ -104,9 +113,16 @@ class Cluster:
             log=self._engine.log,
             wire=self.network.wire(name),
             engines=(self._engine,),
+            shards={url: self._store_of(name, store) for url, store in self._shards.items()},
         )
         config = NodeConfig(
-            name=name, listen="memory:0", http="off", lease_s=self._lease_s, zone=zone, weight=weight
+            name=name,
+            listen="memory:0",
+            http="off",
+            lease_s=self._lease_s,
+            zone=zone,
+            weight=weight,
+            store=self.store,
         )
         node = Node(self.app, config, ports=ports)
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
@@ -117,6 +133,16 @@ class Cluster:
         self.nodes.append(node)
         self._lead()
         return node
+
+    async def _open_shards(self) -> None:
+        config = NodeConfig(store=self.store)
+        if config.store_url:
+            raise InvalidConfiguration("store takes NAME=URL,URL", hint="the main database is engine=")
+        for url in (url for urls in config.split_urls.values() for url in urls if url not in self._shards):
+            engine = await open_engine(url, clock=self._clock, entropy=self._entropy)
+            self._resources.push_async_callback(engine.close)
+            if engine.store is not None:
+                self._shards[url] = engine.store
 
     def _store_of(self, name: str, store: Store) -> Store:
         """Return the Store that the node called `name` uses."""

@@ -1,0 +1,127 @@
+"""Opens the databases of split maps. Only programs that have a split load this module."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+
+from msgspec.structs import replace
+
+from ..engines.system import SystemClock, SystemEntropy
+from ..errors import InvalidConfiguration, Unsupported, most_similar
+from ..ports import Clock, Entropy, Store, mask_url
+from ..runtime import Declarations, NodeConfig, Ports, Requirement, read_all
+from ..state import Split, StrongMap
+from ..state.split import tables_prefix
+from ..state.splits.block import SplitBlock
+from ..state.splits.partitions import Partitions
+from ..state.splits.records import Sharding, read_table
+from ..state.splits.router import Flattened, Router
+from ..state.splits.routing import Routing
+from .engines import open_engine
+
+__all__ = ["SplitBlock", "open_flattened", "with_splits"]
+
+
+async def with_splits(app: Declarations, config: NodeConfig, ports: Ports, stack: AsyncExitStack) -> Ports:
+    """Return `ports` with a `Router` as their Store. What this opens is closed with `stack`."""
+    maps, connect = app.declared(StrongMap), _connector(stack, ports.clock, ports.entropy, ports.shards)
+
+    async def checked(url: str, sharding: Sharding) -> Store:
+        store = await connect(url, sharding)
+        for name in sorted(sharding.maps.keys() & maps.keys()):
+            what = f"the split map {name!r} on {mask_url(url)}"
+            Requirement(what=what, durability=maps[name].durability, several_keys=True).check(
+                store.guarantees
+            )
+        return store
+
+    Requirement(what="a split", several_keys=True).check(ports.store.guarantees)
+    stored = await _stored(app.name, ports.store)
+    declared = _declared(app, [name for name in config.split_urls if name not in stored])
+    homes: dict[str, str] = {}
+    for split, sharding in (*stored.items(), *declared.items()):
+        for name in sharding.maps:
+            if homes.setdefault(name, split) != split:
+                raise InvalidConfiguration(
+                    f"the map {name!r} belongs to the split {homes[name]!r}, so it cannot be in {split!r}",
+                    hint=f"keep it in that split, and name its databases with --store {homes[name]}=URL,URL",
+                )
+    splits = await _open(
+        app.name, config, stored | declared, ports.store, checked, entropy=ports.entropy, stack=stack
+    )
+    return replace(ports, store=Router(app.name, ports.store, splits))
+
+
+async def open_flattened(app: str, config: NodeConfig, main: Store, stack: AsyncExitStack) -> Store:
+    """Return all data of an app as one Store, whatever its program declares."""
+    clock, entropy = SystemClock(), SystemEntropy()
+    stored, connect = await _stored(app, main), _connector(stack, clock, entropy, {})
+    return Flattened(app, main, await _open(app, config, stored, main, connect, entropy=entropy, stack=stack))
+
+
+async def _stored(app: str, main: Store) -> dict[str, Sharding]:
+    """Return the splits that have moved data. They stay in force even if the program forgets them."""
+    prefix = tables_prefix(app)
+    tables = {
+        entry.key.removeprefix(prefix): read_table(entry.value) for entry in await read_all(main, prefix)
+    }
+    return {name: table.sharding for name, table in tables.items() if table.plan}
+
+
+def _declared(app: Declarations, configured: Sequence[str]) -> dict[str, Sharding]:
+    """Return the splits of the program, and one for each map that the configuration names."""
+    maps = app.declared(StrongMap)
+    found = {
+        name: Sharding(split.until, {each: maps[each].per_tenant for each in split.maps})
+        for name, split in app.declared(Split).items()
+    }
+    for name in configured:
+        if name not in found and name not in maps:
+            near = most_similar(name, [*found, *maps])
+            raise InvalidConfiguration(
+                f"store names {name!r}, but the app {app.name!r} has no such split or strong map",
+                hint=f"did you mean {near}?" if near else "declare it with app.split or app.map",
+            )
+        if name not in found:
+            found[name] = Sharding("", {name: maps[name].per_tenant})
+    return found
+
+
+_Connect = Callable[[str, Sharding], Awaitable[Store]]
+
+
+def _connector(stack: AsyncExitStack, clock: Clock, entropy: Entropy, given: Mapping[str, Store]) -> _Connect:
+    opened, engines = dict(given), AsyncExitStack()
+    stack.push_async_exit(engines)  # A database that connects late is still closed after its users.
+
+    async def connect(url: str, _: Sharding) -> Store:
+        if url not in opened:
+            engine = await open_engine(url, clock=clock, entropy=entropy)
+            engines.push_async_callback(engine.close)
+            if engine.store is None:
+                raise Unsupported(f"the engine {mask_url(url)!r} keeps no state, so it cannot hold a split")
+            opened[url] = engine.store
+        return opened[url]
+
+    return connect
+
+
+async def _open(
+    app: str,
+    config: NodeConfig,
+    shardings: Mapping[str, Sharding],
+    main: Store,
+    connect: _Connect,
+    *,
+    entropy: Entropy,
+    stack: AsyncExitStack,
+) -> dict[str, Partitions]:
+    splits = {}
+    for name, sharding in shardings.items():
+        urls = config.split_urls.get(name, ())
+        routing = Routing(app, name, sharding, main, urls=urls, connect=connect, entropy=entropy)
+        splits[name] = Partitions(routing)
+        stack.push_async_callback(splits[name].close)
+        await routing.open()
+    return splits
