@@ -45,7 +45,18 @@ from .version import __version__ as __version__
 
 if TYPE_CHECKING:
     from .coordination import JobPolicy, Lease, Tick
-    from .crdt import AddWinsSet, Counter, Flag, Mergeable, MultiValue, Record, Register, RemoveWinsSet
+    from .crdt import (
+        AddWinsSet,
+        Counter,
+        Flag,
+        Mergeable,
+        MultiValue,
+        Record,
+        Register,
+        RemoveWinsSet,
+        Sequence,
+        Text,
+    )
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
     from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
     from .runtime.secrets import Secret
@@ -78,7 +89,7 @@ else:
         **dict.fromkeys(("acting_as", "allow", "principal"), "runtime.rules"),
         **dict.fromkeys(("JobPolicy", "Lease", "Tick"), "coordination"),
         **dict.fromkeys(("AddWinsSet", "RemoveWinsSet", "Counter", "Flag", "MultiValue", "Register"), "crdt"),
-        **dict.fromkeys(("Mergeable", "Record"), "crdt"),
+        **dict.fromkeys(("Mergeable", "Record", "Sequence", "Text"), "crdt"),
         **dict.fromkeys(("Hedge", "Policy", "Retry", "deadline", "idempotency_key"), "resilience"),
         **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
         **dict.fromkeys(("Database", "Item", "MapChange", "Split", "StrongMap", "Transaction"), "state"),
@@ -142,6 +153,7 @@ __all__ = [
     "Retry",
     "Role",
     "Secret",
+    "Sequence",
     "Session",
     "Signal",
     "Sliding",
@@ -149,6 +161,7 @@ __all__ = [
     "SplitApart",
     "SqlConnection",
     "StrongMap",
+    "Text",
     "Tick",
     "Topic",
     "Transaction",

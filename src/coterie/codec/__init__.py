@@ -1,6 +1,6 @@
 """Typed values to bytes and back, and the frames that carry them."""
 
-from .descriptions import fields_of, fingerprint, parts
+from .descriptions import Portable, fields_of, fingerprint, parts, portable_type
 from .encryption import EncryptionKeys
 from .immutable import is_immutable
 from .losses import loss_check
@@ -31,6 +31,7 @@ __all__ = [
     "Codec",
     "EncryptionKeys",
     "Find",
+    "Portable",
     "UnknownFields",
     "canonical",
     "codec_for",
@@ -43,6 +44,7 @@ __all__ = [
     "is_immutable",
     "loss_check",
     "parts",
+    "portable_type",
     "received_hook",
     "record_decoder",
     "refuse_loss",

@@ -10,9 +10,44 @@ from typing import Any, get_args
 
 from msgspec import inspect
 
-__all__ = ["LISTS", "described", "fields_of", "fingerprint", "is_model", "names_in_data", "parts"]
+__all__ = [
+    "LISTS",
+    "Portable",
+    "described",
+    "fields_of",
+    "fingerprint",
+    "is_model",
+    "names_in_data",
+    "parts",
+    "portable_type",
+]
 
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
+
+
+class Portable:
+    """A class of Coterie's own whose objects are sent and stored as values of a standard type."""
+
+    __slots__ = ()
+
+    def __portable__(self) -> Any:
+        """Return the value that stands for this object."""
+        raise NotImplementedError
+
+    @classmethod
+    def __portable_type__(cls) -> Any:
+        """Return the type of that value."""
+        raise NotImplementedError
+
+    @classmethod
+    def __from_portable__(cls, plain: Any) -> Any:
+        """Reverse `__portable__`."""
+        raise NotImplementedError
+
+
+def portable_type(tp: Any) -> Any:
+    """Return the standard type that stands for `tp`, or None if `tp` is not `Portable`."""
+    return tp.__portable_type__() if isinstance(tp, type) and issubclass(tp, Portable) else None
 
 
 def is_model(cls: object) -> bool:

@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from .descriptions import portable_type
+
 __all__ = ["REF", "Schema", "Schemas"]
 
 Schema = dict[str, Any]
@@ -21,8 +23,13 @@ class Schemas:
     def __init__(self, types: Iterable[Any]) -> None:
         each = {id(tp): tp for tp in types}
         models: dict[str, Any] = {}
+        inner: dict[str, Schema] = {}
 
         def hook(cls: Any) -> Schema:
+            if plain := portable_type(cls):
+                (schema,), named = msgspec.json.schema_components([plain], schema_hook=hook, ref_template=REF)
+                inner.update(named)
+                return schema
             models[f"{cls.__module__}.{cls.__qualname__}"] = cls
             return {"$ref": f"#/pydantic/{cls.__module__}.{cls.__qualname__}"}
 
@@ -30,6 +37,7 @@ class Schemas:
         found, self.components = msgspec.json.schema_components(
             each.values(), schema_hook=hook, ref_template=REF
         )
+        self.components = inner | self.components
         references = _lift_models(models, self.components)
         self.components.update(_renamed(self.components, references))
         self._types = each  # Keeps the types alive, so that their ids stay theirs.

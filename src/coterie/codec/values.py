@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar, cast, get_type_hints
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration
-from .descriptions import is_model, names_in_data, parts
+from .descriptions import Portable, is_model, names_in_data, parts, portable_type
 from .losses import find_loss, loss_check
 from .unknown import Find, field_finder
 
@@ -58,6 +58,8 @@ def encode_hook(value: Any) -> Any:
     cls = type(value)
     if is_model(cls):
         return value.model_dump(by_alias=True, round_trip=True)
+    if isinstance(value, Portable):
+        return value.__portable__()
     if hasattr(value, "get_secret_value"):
         return value.get_secret_value()
     core = sys.modules.get("pydantic_core")
@@ -96,6 +98,10 @@ def _build(cls: type[Any], value: Any, *, strict: bool | None) -> Any:
             first = details()[0]
             path = ".".join(str(part) for part in first["loc"])
             raise ValueError(f"{first['msg']} at `{path}`") from None
+    if plain := portable_type(cls):
+        if isinstance(value, cls):
+            return value
+        return cls.__from_portable__(msgspec.convert(value, plain, str_keys=True, dec_hook=received_hook))
     raise TypeError(f"{type_name(cls)} cannot be received")
 
 
@@ -237,7 +243,7 @@ def _described(tp: Any) -> msgspec.inspect.Type:
             f"values of type {type_name(tp)} cannot be sent or stored: {error}"
         ) from error
     for part in parts(info):
-        if isinstance(part, msgspec.inspect.CustomType):
+        if isinstance(part, msgspec.inspect.CustomType) and not portable_type(part.cls):
             if not is_model(part.cls):
                 raise InvalidConfiguration(
                     f"values of type {type_name(part.cls)} cannot be sent or stored",

@@ -5,6 +5,7 @@ from .dots import Dot, VersionVector, meet
 from .entries import EMPTY, Delta, Entries, Entry, merge, pack, unpack
 from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
+from .sequences import Sequence, Text
 from .sets import AddWinsSet, RemoveWinsSet
 from .untyped import collect, conflicts, delete, is_absent, render
 
@@ -23,6 +24,8 @@ __all__ = [
     "Record",
     "Register",
     "RemoveWinsSet",
+    "Sequence",
+    "Text",
     "VersionVector",
     "collect",
     "conflicts",

@@ -16,21 +16,19 @@ observed-reset embeddable replicated counter", 2022).
 from __future__ import annotations
 
 from collections.abc import Container
+from typing import Any
 
-from ..codec import ENCODER, record_decoder
+from ..codec import ENCODER
 from ..errors import InvalidArgument
 from . import paths
-from .dots import Positive, VersionVector
+from .dots import VersionVector
 from .entries import Entry
-from .kinds import Mergeable
+from .kinds import Kind, Mergeable
+from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 
-__all__ = ["RESET", "Counter"]
+__all__ = ["Counter"]
 
-RESET, _CLAIM, _FOLDED = b"-", b"?", b"="
 _RANGE = range(-(2**63), 2**63)
-
-_read = record_decoder(tuple[Positive, int], "a counter")
-_read_claim = record_decoder(frozenset[tuple[Positive, Positive]], "a counter")
 
 
 class Counter(Mergeable):
@@ -56,7 +54,7 @@ class Counter(Mergeable):
             )
         writer, number = draft.dot
         own = [entry for entry in draft.entries.at(path) if entry[1] == writer]
-        first, total = _read(own[0][3]) if own else (number, 0)
+        first, total = read_total(own[0][3]) if own else (number, 0)
         if total + amount not in _RANGE:
             raise InvalidArgument("the total that one node adds to a Counter must fit in 64 bits")
         if amount:
@@ -65,30 +63,30 @@ class Counter(Mergeable):
     def reset(self) -> None:
         """Subtract the additions that this node has seen. Concurrent additions still count."""
         draft, path = self._draft(), self._kind.path
-        for entry in self._totals() + draft.entries.at(path + _CLAIM):
+        for entry in self._totals() + draft.entries.at(path + CLAIM):
             at, writer, number, content = entry
             draft.drop([entry])
-            if writer != draft.dot[0] and at != path + _FOLDED:
-                first, total = _read(content) if at == path else (number, 0)
+            if writer != draft.dot[0] and at != path + FOLDED:
+                first, total = read_total(content) if at == path else (number, 0)
                 draft.put(self._tombstone(writer, first), ENCODER.encode((number, total)))
 
     def _totals(self) -> tuple[Entry, ...]:
-        return self._entries.at(self._kind.path) + self._entries.at(self._kind.path + _FOLDED)
+        return self._entries.at(self._kind.path) + self._entries.at(self._kind.path + FOLDED)
 
     def _tombstone(self, writer: int, first: int) -> bytes:
         return self._kind.path + RESET + paths.DOT.pack(writer, first)
 
     def _amount(self, entry: Entry) -> int:
         """Return how much of a total still counts."""
-        first, total = _read(entry[3])
+        first, total = read_total(entry[3])
         resets = self._entries.at(self._tombstone(entry[1], first))
         if not resets:
             return total
-        return total - max(_read(each[3]) for each in resets)[1] if entry[0] == self._kind.path else 0
+        return total - max(read_total(each[3]) for each in resets)[1] if entry[0] == self._kind.path else 0
 
     def _spent(self) -> list[Entry]:
         """Return the tombstones of runs that have no total here."""
-        needed = {self._tombstone(entry[1], _read(entry[3])[0]) for entry in self._totals()}
+        needed = {self._tombstone(entry[1], read_total(entry[3])[0]) for entry in self._totals()}
         return [entry for entry in self._entries.under(self._kind.path + RESET) if entry[0] not in needed]
 
     def _fold(self, stable: VersionVector, ended: Container[int]) -> None:
@@ -98,7 +96,7 @@ class Counter(Mergeable):
         later reset sees the claim and cancels the sum as a whole. Only then does the second step write it.
         """
         draft, path = self._draft(), self._kind.path
-        claims = draft.entries.at(path + _CLAIM)
+        claims = draft.entries.at(path + CLAIM)
         if not all(stable.covers(claim[1:3]) for claim in claims):
             return
         free = {entry[1:3]: entry for entry in self._totals()}
@@ -106,16 +104,24 @@ class Counter(Mergeable):
             if claim[1] in ended:
                 draft.drop([claim])
                 return
-            won = [free.pop(dot) for dot in sorted(_read_claim(claim[3])) if dot in free]
+            won = [free.pop(dot) for dot in sorted(read_claim(claim[3])) if dot in free]
             if claim[1] == draft.dot[0]:
                 amount = sum(map(self._amount, won))
                 if amount in _RANGE:
                     draft.drop([claim, *won])
-                    draft.put(path + _FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
+                    draft.put(path + FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
                 return
         dots = [dot for dot in free if dot[0] in ended]
         if len(dots) > 1:
-            draft.put(path + _CLAIM, ENCODER.encode(dots), ())
+            draft.put(path + CLAIM, ENCODER.encode(dots), ())
+
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        return int
+
+    def _assign(self, plain: Any) -> None:
+        self.reset()
+        self.add(plain)
 
     def _plain(self) -> int:
         return self.value

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from ..codec import ENCODER, record_decoder
 from ..errors import CorruptData
@@ -62,7 +62,7 @@ class Delta(NamedTuple):
         writer, number = dot
         changes: dict[bytes, Change] = {}
         for path, written, content in _read_changes(data):
-            paths.head(path)
+            paths.check(path, content)
             replaced = []
             for each in written:
                 old = (writer, number - each) if isinstance(each, int) else each
@@ -137,7 +137,7 @@ class Entries:
         """Reverse `encode`; raise `CorruptData` for other bytes."""
         entries = _read_entries(data)
         for entry in entries:
-            paths.head(entry[0])
+            paths.check(entry[0], entry[3])
         if len(entries) > 1 and any(a[:3] >= b[:3] for a, b in pairwise(entries)):
             raise CorruptData("the entries of a mergeable value are repeated or out of order")
         return Entries(tree.build(entries))
@@ -175,13 +175,15 @@ def unpack(packed: bytes | Entries) -> Entries:
 class Draft:
     """An update in progress. It reads its own changes, and collects them into one delta."""
 
-    __slots__ = ("_changes", "dot", "entries", "now_s", "open")
+    __slots__ = ("_changes", "documents", "dot", "entries", "now_s", "open")
 
     def __init__(self, entries: Entries, dot: Dot, now_s: float = 0) -> None:
         self.entries: Entries = entries
         self.dot: Dot = dot
         self.now_s: float = now_s
         self.open: bool = True
+        self.documents: dict[bytes, Any] = {}
+        """The open documents of `Text` and `Sequence`, by path. `finish` saves them."""
         self._changes: dict[bytes, Change] = {}
 
     def put(self, path: bytes, content: bytes | None, over: Iterable[Entry] | None = None) -> None:
@@ -209,4 +211,7 @@ class Draft:
 
     def finish(self) -> tuple[Delta | None, Entries]:
         """Return the delta, or None if nothing changed, and the new entries."""
+        while self.documents:
+            path, document = self.documents.popitem()
+            document.save(self, path)
         return Delta(self.dot, tuple(self._changes.values())) if self._changes else None, self.entries

@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args, get_origin, get_type_hints
+from collections.abc import Callable, Iterable, Mapping
+from types import GenericAlias
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Generic,
+    Self,
+    TypedDict,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
-from ..codec import UNENCODABLE, UNREADABLE, Codec, codec_for, type_name
+from ..codec import UNENCODABLE, UNREADABLE, Codec, Portable, codec_for, parts, portable_type, type_name
 from ..errors import CorruptData, InvalidArgument, InvalidConfiguration
 from . import paths
 from .dots import Dot
-from .entries import Delta, Draft, Entries, Entry
+from .entries import EMPTY, Delta, Draft, Entries, Entry
 
-__all__ = ["Kind", "Mergeable", "Record", "kind_of"]
+__all__ = ["Kind", "Mergeable", "Record", "elements_of", "kind_of"]
 
 M = TypeVar("M", bound="Mergeable")
 
 _MAX_DEPTH = 16
+_typed_dict: Any = TypedDict
 _UNTYPED = codec_for(Any)
 
 
-class Mergeable:
+class Mergeable(Portable):
     """A value of an eventual or causal map: concurrent changes to it merge without coordination.
 
     `get` returns a snapshot, which never changes. Only the draft that `update` passes to its function can be
@@ -29,6 +43,7 @@ class Mergeable:
 
     __slots__ = ("_kind", "_source")
     _tag: ClassVar[bytes] = b""
+    _arguments: ClassVar[tuple[Any, ...]] = ()
     _kind: Kind[Any]
     _source: Entries | Draft
 
@@ -37,6 +52,19 @@ class Mergeable:
             f"you cannot create a {type(self).__name__}: every key of a map already has an empty one",
             hint="read it with `await map.get(key)`, and change it with `await map.update(key, fn)`",
         )
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, element):
+            if not getattr(cls, "__parameters__", ()) or isinstance(element, tuple):
+                raise InvalidConfiguration(f"too many type arguments for {cls.__name__}")
+            if isinstance(element, TypeVar | str) or not cls._tag:
+                return GenericAlias(cls, element)
+            return _specialized(cls, element)
+
+    @classmethod
+    def _name(cls) -> str:
+        return cls.__name__.partition("[")[0]
 
     @classmethod
     def _declared(cls, kind: Kind[Any]) -> None:
@@ -63,9 +91,45 @@ class Mergeable:
         """Return the value as standard types and elements."""
         raise NotImplementedError
 
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        """Return the type of what `_plain` returns."""
+        return GenericAlias(list, kind.codec.type)
+
+    def _assign(self, plain: Any) -> None:
+        """Edit the draft so that it has the value that a user passed to `put`."""
+        raise NotImplementedError
+
+    def _copy(self, other: Any) -> None:
+        """Edit the draft so that it equals another value of its type."""
+        self._assign(other._plain())
+
+    def _restore(self, plain: Any) -> None:
+        """Reverse `_plain`, for a snapshot that is never merged."""
+        self._assign(plain)
+
+    def _check(self) -> None:
+        """Raise `CorruptData` if an element is of another type."""
+        self._plain()
+
+    def __portable__(self) -> Any:
+        return self._plain()
+
+    @classmethod
+    def __portable_type__(cls) -> Any:
+        return _portable(cls)[1]
+
+    @classmethod
+    def __from_portable__(cls, plain: Any) -> Any:
+        kind = _portable(cls)[0]
+        return kind.view(kind.update(EMPTY, lambda draft: draft._restore(plain), (1, 1), 0)[1])
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Mergeable):
-            return type(other) is type(self) and bool(self._plain() == other._plain())
+            return other._tag == self._tag and bool(self._plain() == other._plain())
         return bool(self._plain() == other)
 
     __hash__: ClassVar[None] = None  # type: ignore[assignment]
@@ -74,7 +138,7 @@ class Mergeable:
         return bool(self._plain())
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._plain()!r})"
+        return f"{self._name()}({self._plain()!r})"
 
 
 class Record(Mergeable):
@@ -107,6 +171,26 @@ class Record(Mergeable):
     def _plain(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in self._kind.fields}
 
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        fields = {name: field.cls._plain_type(field) for name, field in kind.fields.items()}
+        return _typed_dict(cls.__name__, fields, total=False)
+
+    def _assign(self, plain: Any) -> None:
+        fields = self._kind.fields
+        if not isinstance(plain, Mapping) or not plain.keys() <= fields.keys():
+            raise InvalidArgument(f"a {self._kind.name} takes a dict with keys among: {', '.join(fields)}")
+        for name, value in plain.items():
+            fields[name].assign(getattr(self, name), value)
+
+    def _restore(self, plain: Any) -> None:
+        for name, value in plain.items():
+            getattr(self, name)._restore(value)
+
+    def _check(self) -> None:
+        for field in self._plain().values():
+            field._check()
+
     def __bool__(self) -> bool:
         return any(self._plain().values())
 
@@ -126,7 +210,7 @@ class Kind(Generic[M]):
         self.codec: Codec[Any] = codec
         """Of the elements."""
         self.fields: dict[str, Kind[Any]] = {}
-        self.name: str = cls.__name__ + ("" if codec is _UNTYPED else f"[{type_name(codec.type)}]")
+        self.name: str = cls._name() + ("" if codec is _UNTYPED else f"[{type_name(codec.type)}]")
 
     @property
     def description(self) -> dict[str, str]:
@@ -153,8 +237,24 @@ class Kind(Generic[M]):
         finally:
             draft.open = False
         if result is not None:
-            _check_result(result, changed=draft.entries is not entries)
+            _check_result(result, changed=draft.entries is not entries or bool(draft.documents))
         return draft.finish()
+
+    def assign(self, draft: M, value: object) -> None:
+        """Edit `draft` to equal `value`, which is plain, such as a set or an int, or of the draft's type.
+
+        A record takes a dict, and keeps the fields that the dict omits. Raises `InvalidArgument`.
+        """
+        if isinstance(value, Mergeable) and value._tag == self.cls._tag:
+            draft._copy(value)
+        else:
+            draft._assign(value)
+
+    def check(self, entries: Entries) -> None:
+        """Raise `CorruptData` unless the whole state of a key is well-formed and readable as this type."""
+        for entry in entries:
+            paths.check(entry[0], entry[3])
+        self.view(entries)._check()
 
     def encode(self, element: object) -> bytes:
         """Return the encoding of an element; raise `InvalidArgument` if it is of another type."""
@@ -169,11 +269,31 @@ class Kind(Generic[M]):
         """Return an element; raise `CorruptData` if it was written as an incompatible type."""
         try:
             return self.codec.read(data)
-        except UNREADABLE as error:
+        except (*UNREADABLE, TypeError) as error:
             raise CorruptData(
                 f"{self.name} holds a value of another type: {error}",
                 hint="declare a type that can read it (give new fields defaults), or delete the key",
             ) from error
+
+
+def elements_of(kind: Kind[Any], value: object) -> list[Any]:
+    """Return the elements of a collection that a user passed to `put`."""
+    if not isinstance(value, Iterable) or isinstance(value, str | bytes | Mapping):
+        raise InvalidArgument(f"{kind.name} takes a set or list of elements, not {type(value).__name__}")
+    return list(value)
+
+
+@functools.cache
+def _specialized(cls: type[Mergeable], element: Any) -> type:
+    """Return `cls[element]` as a subclass. msgspec's descriptions would drop the argument of an alias."""
+    members = {"__slots__": (), "__module__": cls.__module__, "_arguments": (element,)}
+    return type(f"{cls.__name__}[{type_name(element)}]", (cls,), members)
+
+
+@functools.lru_cache(maxsize=1024)
+def _portable(tp: Any) -> tuple[Kind[Any], Any]:
+    kind = kind_of(tp)
+    return kind, kind.cls._plain_type(kind)
 
 
 def _check_result(result: object, *, changed: bool) -> None:
@@ -204,11 +324,16 @@ def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
     if issubclass(cls, Record):
         kind = Kind(cls, prefix)
         kind.fields = {key: kind_of(held, prefix + paths.field(key)) for key, held in _fields(cls, prefix)}
-    elif get_args(tp):
-        kind = Kind(cls, prefix, codec_for(get_args(tp)[0]))
+    elif arguments := get_args(tp) or cls._arguments:
+        kind = Kind(cls, prefix, codec_for(arguments[0]))
+        if any(portable_type(getattr(part, "cls", None)) for part in parts(kind.codec.info)):
+            raise InvalidConfiguration(
+                f"the elements of {name} are plain values, which do not merge",
+                hint="nest mergeable types in a Record, or give each one its own key",
+            )
     elif hasattr(cls, "__parameters__"):
         raise InvalidConfiguration(
-            f"the type {name} does not say what it holds", hint="write, for example, AddWinsSet[str]"
+            f"the type {name} does not say what it holds", hint=f"write, for example, {cls.__name__}[str]"
         )
     else:
         kind = Kind(cls, prefix)

@@ -1,4 +1,4 @@
-"""Paths say where an entry belongs within a value, and of which type it is.
+"""The format of entries. The path says where an entry belongs within a value, and of which type it is.
 
 A path has `.name:` for each enclosing field of a `Record`, then one byte for the type, then whatever the type
 adds, such as the element of a set. So a node can store, merge and show values whose type it does not declare,
@@ -10,7 +10,11 @@ from __future__ import annotations
 import re
 import struct
 
+import msgspec
+
+from ..codec import UNREADABLE, record_decoder
 from ..errors import CorruptData
+from .dots import Positive
 
 ADD_WINS, REMOVE_WINS, FLAG, REGISTER, MULTI_VALUE, COUNTER = b"a", b"w", b"f", b"r", b"m", b"c"
 TEXT, SEQUENCE = b"t", b"s"
@@ -18,6 +22,21 @@ TEXT, SEQUENCE = b"t", b"s"
 DOT = struct.Struct(">QQ")
 """How a dot is written within a path."""
 
+STAMP_BYTES = 6
+"""The content of a register starts with the time of the write, in milliseconds since 1970."""
+TOMBSTONE = b"\xc1"
+"""The content that marks a removal from a set. MessagePack never uses this byte."""
+
+# See `documents`.
+SNAPSHOT = b"="
+SNAPSHOT_HEADER = struct.Struct(">IQ")
+
+# See `counters`.
+RESET, CLAIM, FOLDED = b"-", b"?", b"="
+read_total = record_decoder(tuple[Positive, int], "a counter")
+read_claim = record_decoder(frozenset[tuple[Positive, Positive]], "a counter")
+
+_one_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 _HEAD = re.compile(rb"(?:\.[^.:]+:){0,32}[a-z]")
 
 
@@ -42,3 +61,29 @@ def after(prefix: bytes) -> bytes:
 def names(head: bytes) -> list[str]:
     """Return the names of the fields in the head of a path, from the outermost."""
     return [part[1:] for part in head.decode(errors="replace").split(":")[:-1]]
+
+
+def check(path: bytes, content: bytes | None) -> None:
+    """Raise `CorruptData` unless an entry is well-formed. Entries of unknown types pass."""
+    end = len(head(path))
+    try:
+        if content is None or _well_formed(path[end - 1 : end], path[end:], content):
+            return
+    except UNREADABLE:
+        pass
+    raise CorruptData(f"the entry {path[:40]!r} of a mergeable value is malformed")
+
+
+def _well_formed(tag: bytes, rest: bytes, content: bytes) -> object:
+    if tag in {ADD_WINS, REMOVE_WINS}:
+        return _one_value(rest) and (
+            not content or (tag, content) == (REMOVE_WINS, TOMBSTONE) or _one_value(content)
+        )
+    if tag == COUNTER:
+        known = rest in {b"", FOLDED} or (rest[:1] == RESET and len(rest) == 1 + DOT.size)
+        return read_claim(content) if rest == CLAIM else known and read_total(content)
+    if tag in {REGISTER, MULTI_VALUE}:
+        return not rest and _one_value(content[STAMP_BYTES if tag == REGISTER else 0 :])
+    if tag in {TEXT, SEQUENCE}:
+        return not rest or (rest == SNAPSHOT and len(content) > SNAPSHOT_HEADER.size and content[0] == 0)
+    return tag != FLAG or not (rest or content)

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
+from ..errors import InvalidArgument
 from . import paths
-from .kinds import Mergeable
+from .kinds import Kind, Mergeable
+from .paths import STAMP_BYTES
 
-__all__ = ["STAMP_BYTES", "Flag", "MultiValue", "Register"]
+__all__ = ["Flag", "MultiValue", "Register"]
 
 T = TypeVar("T")
-
-STAMP_BYTES = 6
-"""The content of a register starts with the time of the write, in milliseconds since 1970."""
 
 
 class Register(Mergeable, Generic[T]):
@@ -41,6 +40,20 @@ class Register(Mergeable, Generic[T]):
         """Unset the value. A concurrent `set` wins."""
         self._draft().put(self._kind.path, None)
 
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        return kind.codec.type | None
+
+    def _assign(self, plain: Any) -> None:
+        if plain is None:
+            self.clear()
+        else:
+            self.set(plain)
+
+    def _check(self) -> None:
+        for entry in self._own():  # A write that loses now wins if the winner is cleared.
+            self._kind.decode(entry[3][STAMP_BYTES:])
+
     def _plain(self) -> T | None:
         return self.value
 
@@ -64,6 +77,20 @@ class MultiValue(Mergeable, Generic[T]):
         """Remove all values that this node has seen."""
         self._draft().put(self._kind.path, None)
 
+    def _assign(self, plain: Any) -> None:
+        self.set(plain)
+
+    def _copy(self, other: Any) -> None:
+        if len(other.values) > 1:
+            raise InvalidArgument(
+                "a MultiValue with a conflict cannot be copied", hint="choose one of its values"
+            )
+        self._draft().put(self._kind.path, self._kind.encode(other.values[0]) if other else None)
+
+    def _restore(self, plain: Any) -> None:
+        for at, value in enumerate(plain):
+            self._draft().put(self._kind.path + b"%d" % at, self._kind.encode(value))
+
     def _plain(self) -> list[T]:
         return self.values
 
@@ -86,6 +113,15 @@ class Flag(Mergeable):
     def disable(self) -> None:
         """Turn the flag off."""
         self._draft().put(self._kind.path, None)
+
+    @classmethod
+    def _plain_type(cls, kind: Kind[Any]) -> Any:
+        return bool
+
+    def _assign(self, plain: Any) -> None:
+        if not isinstance(plain, bool):
+            raise InvalidArgument(f"a Flag is True or False, not {plain!r}")
+        self._draft().put(self._kind.path, b"" if plain else None)
 
     def _plain(self) -> bool:
         return self.on

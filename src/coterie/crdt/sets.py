@@ -8,22 +8,20 @@ that differs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Set
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 from ..codec import canonical
 from ..errors import InvalidArgument
-from . import paths
-from .kinds import Mergeable
+from . import paths, tree
+from .kinds import Mergeable, elements_of
+from .paths import TOMBSTONE
 
-__all__ = ["TOMBSTONE", "AddWinsSet", "RemoveWinsSet"]
+__all__ = ["AddWinsSet", "RemoveWinsSet"]
 
 E = TypeVar("E")
 
-TOMBSTONE = b"\xc1"
-"""The content that marks a removal. MessagePack never uses this byte."""
 
-
-class _Set(Mergeable, Set[E]):
+class _Set(Mergeable, Set[E], Generic[E]):
     __slots__ = ()
     _removal: ClassVar[bytes | None]
 
@@ -80,7 +78,13 @@ class _Set(Mergeable, Set[E]):
         return len(self._members())
 
     def __bool__(self) -> bool:
-        return len(self) > 0
+        entries, prefix = self._entries, self._kind.path
+        low = prefix
+        while (entry := tree.first(entries.root, (low,))) and entry[0].startswith(prefix):
+            if all(each[3] != TOMBSTONE for each in entries.at(entry[0])):
+                return True
+            low = entry[0] + b"\0"
+        return False
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Set) and len(self) == len(other) and all(each in self for each in other)
@@ -91,12 +95,22 @@ class _Set(Mergeable, Set[E]):
     def _from_iterable(cls, elements: Iterable[Any], /) -> frozenset[Any]:
         return frozenset(elements)  # The result of `|`, `&`, `-` and `^`.
 
+    def _assign(self, plain: Any) -> None:
+        elements = elements_of(self._kind, plain)
+        self.clear()
+        self.add(*elements)
+
+    def _check(self) -> None:
+        for path, _, _, content in self._own():
+            if content != TOMBSTONE:
+                self._kind.decode(content or path[len(self._kind.path) :])
+
     def _plain(self) -> list[E]:
         return list(self)
 
     def __repr__(self) -> str:
         elements = ", ".join(map(repr, self))
-        return f"{type(self).__name__}({elements and '{' + elements + '}'})"
+        return f"{self._name()}({elements and '{' + elements + '}'})"
 
 
 class AddWinsSet(_Set[E]):

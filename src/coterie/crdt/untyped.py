@@ -7,25 +7,30 @@ from typing import Any
 
 import msgspec
 
+from ..errors import CorruptData
 from . import paths
 from .counters import Counter
 from .dots import Dot, VersionVector
 from .entries import Delta, Draft, Entries
 from .kinds import Kind, Mergeable
-from .registers import STAMP_BYTES, Flag, MultiValue, Register
-from .sets import TOMBSTONE, AddWinsSet, RemoveWinsSet
+from .paths import STAMP_BYTES, TOMBSTONE
+from .registers import Flag, MultiValue, Register
+from .sequences import Ordered, Sequence, Text, has_loro
+from .sets import AddWinsSet, RemoveWinsSet
 
 __all__ = ["collect", "conflicts", "delete", "is_absent", "render"]
 
 _TYPES: dict[bytes, type[Mergeable]] = {
-    cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet)
+    cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet, Sequence, Text)
 }
+_WITHOUT_TOMBSTONES = {paths.ADD_WINS, paths.FLAG, paths.MULTI_VALUE, paths.REGISTER}
 
 
 def _values(source: Entries | Draft) -> Iterator[Mergeable]:
-    """Yield the value of each field that has entries. Skip types that only a later version knows."""
+    """Yield the value of each field that has entries. Skip types that this node cannot read."""
     for head in (source.entries if isinstance(source, Draft) else source).heads():
-        if cls := _TYPES.get(head[-1:]):
+        cls = _TYPES.get(head[-1:])
+        if cls is not None and (not issubclass(cls, Ordered) or has_loro()):
             yield Kind(cls, head[:-1]).view(source)
 
 
@@ -35,6 +40,8 @@ def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
     for value in _values(draft):
         if isinstance(value, Counter):
             value.reset()
+        elif isinstance(value, Ordered):
+            value.clear()
         else:
             draft.drop(entry for entry in value._own() if entry[3] != TOMBSTONE)
     return draft.finish()
@@ -42,32 +49,40 @@ def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
 
 def is_absent(entries: Entries) -> bool:
     """Return whether a key has nothing but tombstones."""
-    for value in _values(entries):
-        if value._totals() if isinstance(value, Counter) else not isinstance(value, RemoveWinsSet) or value:
+    for head in entries.heads():
+        if head[-1:] in _WITHOUT_TOMBSTONES or (head[-1:] == paths.COUNTER and entries.at(head)):
             return False
-    return True
+    return not any(value._totals() if isinstance(value, Counter) else value for value in _values(entries))
 
 
 def conflicts(entries: Entries) -> int:
-    """Return how many registers of a key hold different concurrent values."""
-    starts = {paths.REGISTER: STAMP_BYTES, paths.MULTI_VALUE: 0}
-    return sum(
-        len({entry[3][starts[head[-1:]] :] for entry in entries.at(head)}) > 1
-        for head in entries.heads()
-        if head[-1:] in starts
-    )
+    """Return how many fields of a key hold different concurrent values, or edits that cannot be applied."""
+    found = 0
+    for value in _values(entries) if len(entries) > 1 else ():
+        if isinstance(value, Register | MultiValue):
+            start = STAMP_BYTES if isinstance(value, Register) else 0
+            found += len({entry[3][start:] for entry in value._own()}) > 1
+        elif isinstance(value, Ordered):
+            found += value._stranded()
+    return found
 
 
 def render(entries: Entries) -> Any:
     """Return the value of a key as JSON data. Nested fields have names such as `stats.likes`."""
-    fields = {".".join(paths.names(value._kind.path)): value._plain() for value in _values(entries)}
-    return msgspec.to_builtins(fields if any(fields) else fields.get(""), str_keys=True, enc_hook=repr)
+    fields = {}
+    for value in _values(entries):
+        name = ".".join(paths.names(value._kind.path))
+        try:
+            fields[name] = msgspec.to_builtins(value._plain(), str_keys=True, enc_hook=repr)
+        except (CorruptData, TypeError):
+            fields[name] = f"<a {value._kind.name} that JSON cannot show>"
+    return fields if any(fields) else fields.get("")
 
 
 def collect(
     entries: Entries, dot: Dot, stable: VersionVector, ended: Container[int] = ()
 ) -> tuple[Delta | None, Entries]:
-    """Remove tombstones that are no longer needed, and fold the counter totals of `ended` writers.
+    """Remove tombstones and history that nobody needs, and fold the counter totals of `ended` writers.
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
@@ -77,6 +92,8 @@ def collect(
         if isinstance(value, Counter):
             value._fold(stable, ended)
             draft.drop(entry for entry in value._spent() if stable.covers(entry[1:3]))
+        elif isinstance(value, Ordered):
+            value._truncate(stable)
         elif isinstance(value, RemoveWinsSet):
             tombstones = [entry for entry in value._own() if entry[3] == TOMBSTONE]
             recent = {entry[0] for entry in tombstones if not stable.covers(entry[1:3])}

@@ -1,0 +1,135 @@
+"""Every type obeys the laws of a semilattice and agrees with its model, also while garbage is collected."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+from collections import OrderedDict
+from typing import Any
+
+import pytest
+from crdt_histories import ACTIONS, KINDS, History, Step, run_seeds
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from mutation import fails_with_mutant
+
+from coterie import crdt
+from coterie.crdt import Counter, Delta, Entries, VersionVector, documents, sequences, tree
+from coterie.errors import CorruptData
+
+STEPS = st.lists(
+    st.sampled_from(list(itertools.product(ACTIONS, range(3), range(100)))), min_size=10, max_size=50
+)
+State = tuple[Entries, VersionVector]
+
+
+@pytest.fixture(autouse=True, scope="module")
+def small_limits() -> Any:
+    """Make short histories split tree nodes, write snapshots and cut history."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tree, "WIDTH", 4)
+        patch.setattr(documents, "MIN_UPDATE_BYTES", 0)
+        patch.setattr(documents, "worth_truncating", lambda history, content: True)
+        patch.setattr(documents, "_cache", OrderedDict())
+        yield
+
+
+def join(a: State, b: State) -> State:
+    seen = a[1].copy()
+    seen.join(b[1])
+    return crdt.merge(*a, *b), seen
+
+
+@pytest.mark.parametrize("name", KINDS)
+@settings(max_examples=25)
+@given(steps=STEPS)
+def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
+    name: str, steps: list[Step]
+) -> None:
+    history = History(name, steps)
+    a, b, c = ((node.entries, node.seen.copy()) for node in history.nodes)
+    assert join(a, b) == join(b, a)
+    assert join(join(a, b), c) == join(a, join(b, c))
+    assert join(a, a) == a
+    assert join(join(a, b), b) == join(a, b)
+    history.step("gossip", 0, 0)
+    assert history.nodes[0].entries == join(join(a, b), c)[0]
+
+    history.step("delete", 0, 0)
+    assert crdt.is_absent(history.nodes[0].entries)
+    left = history.settle()
+    assert name in {"text", "sequence", "record"} or not left
+
+
+@pytest.mark.slow("src/coterie/crdt")
+@pytest.mark.parametrize("name", KINDS)
+def test_long_histories_agree_with_the_model(name: str) -> None:
+    run_seeds(name, 600 if name == "counter" else 80)
+
+
+MUTANTS = [
+    ("add_wins", crdt.merge, "entry in held or entry[2] > they_saw.get(entry[1], 0)", "True"),
+    ("add_wins", crdt.merge, "entry[2] > we_saw.get(entry[1], 0)", "True"),
+    ("register", crdt.Register.set, "draft.now_s * 1000", "0"),
+    ("remove_wins", crdt.collect, " - recent", ""),
+    (
+        "remove_wins",
+        crdt.collect,
+        "draft.put(path, None)",
+        "draft.drop(e for e in tombstones if e[0] == path)",
+    ),
+    ("remove_wins", crdt.delete, "entry[3] != TOMBSTONE", "True"),
+    ("counter", Counter.reset, "writer != draft.dot[0]", "False"),
+    ("counter", Counter.reset, "at != path + FOLDED", "at == path"),
+    ("counter", Counter.add, "(number, 0)", "(1, 0)"),
+    ("counter", Counter._spent, "entry[0] not in needed", "True"),
+    ("counter", Counter._fold, "stable.covers(claim[1:3])", "True"),
+    ("counter", Counter._fold, "dot[0] in ended", "True"),
+    ("counter", crdt.collect, "value._spent() if stable.covers(entry[1:3])", "value._spent()"),
+    ("text", sequences.Ordered._truncate, "stable.covers(entry[1:3])", "True"),
+    ("text", documents.Document.save, "self._was_empty or ", ""),
+]
+
+
+@pytest.mark.slow("src/coterie/crdt")
+@pytest.mark.parametrize(("name", "function", "old", "new"), MUTANTS)
+def test_a_broken_type_is_caught(name: str, function: Any, old: str, new: str) -> None:
+    with fails_with_mutant(function, old, new):
+        run_seeds(name, 600)
+
+
+@given(st.binary(min_size=100, max_size=400))
+@settings(max_examples=25)
+def test_the_tree_is_a_sorted_set_whose_old_versions_do_not_change(toggles: bytes) -> None:
+    model = {(b"a%d" % n, 1, 1, b"") for n in toggles[:40]}
+    root = Entries.of(model).root
+    versions = []
+    for n in toggles:
+        entry = (b"a%d" % n, 1, 1, b"")
+        root = tree.remove(root, entry[:3]) if entry in model else tree.insert(root, entry)
+        model ^= {entry}
+        versions.append((Entries(root), sorted(model)))
+    for entries, held in versions:
+        assert (list(entries), len(entries)) == (held, len(held))
+        assert list(entries.under(b"a1")) == [entry for entry in held if entry[0].startswith(b"a1")]
+
+
+def test_damaged_deltas_are_refused_or_leave_a_key_that_can_be_shown_and_deleted() -> None:
+    history = History("record", [("both", 0, number) for number in range(8)] * 2)
+    entries, refused = crdt.EMPTY, 0
+    for delta in history.log:
+        data = delta.encode()
+        for at, flip in itertools.product(range(min(len(data), 45)), (1, 0xC1)):
+            try:
+                damaged = Delta.decode(delta.dot, data[:at] + bytes([data[at] ^ flip]) + data[at + 1 :])
+            except CorruptData:
+                refused += 1
+                continue
+            after = entries.apply(damaged)
+            json.dumps(crdt.render(after))
+            with contextlib.suppress(CorruptData):
+                history.kind.check(after)
+            assert not history.kind.view(crdt.delete(after, (9, 1))[1])
+        entries = entries.apply(delta)
+    assert refused > 300
