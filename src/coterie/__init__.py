@@ -64,6 +64,9 @@ if TYPE_CHECKING:
     from .runtime.tenancy import Quota, as_tenant
     from .services import Replicated, idempotent, limit, policy, priority, quorum
     from .state import Database, Item, MapChange, Split, StrongMap, Transaction
+    from .state.caches import MapCache
+    from .state.counters import StrongCounter
+    from .state.indexes import Index
     from .topics import Event, Sliding, Topic, Tumbling
     from .workflows import (
         Handle,
@@ -82,6 +85,9 @@ else:
     from importlib import import_module
 
     _BLOCKS = {
+        "Index": "state.indexes",
+        "MapCache": "state.caches",
+        "StrongCounter": "state.counters",
         "Secret": "runtime.secrets",
         "Session": "runtime.sessions",
         **dict.fromkeys(("Quota", "as_tenant"), "runtime.tenancy"),
@@ -124,12 +130,14 @@ __all__ = [
     "Handle",
     "Hedge",
     "HeuristicOutcome",
+    "Index",
     "InvalidArgument",
     "Item",
     "JobPolicy",
     "KeyReused",
     "Lease",
     "LeaseLost",
+    "MapCache",
     "MapChange",
     "Mergeable",
     "MultiValue",
@@ -160,6 +168,7 @@ __all__ = [
     "Split",
     "SplitApart",
     "SqlConnection",
+    "StrongCounter",
     "StrongMap",
     "Text",
     "Tick",

@@ -71,7 +71,7 @@ async def scan_map(
         last, more = after and binding.prefix + after, True
         while more and len(entries) <= limit:  # A page may be cut short, or hold entries of erased tenants.
             page = await binding.store.scan(binding.prefix + prefix, after=last, limit=limit + 1)
-            for entry, value in found.readable(page.entries):
+            for entry, value in found.readable(await found.all_unexpired(page.entries)):
                 text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
                 entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
             if more := page.more:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from contextlib import AsyncExitStack
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -68,7 +69,7 @@ class Coordination:
         )
         self.retention: Retention = Retention(store, JOURNAL_S)
         """Records what scheduled runs have changed, so that other nodes can resume them."""
-        self.numbers: dict[tuple[str, int], Any] = {}
+        self.numbers: OrderedDict[tuple[str, int], Any] = OrderedDict()
         """The numbers that this node has taken from each sequence, by its key and the size of its blocks."""
         self._id = entropy.identifier()[-6:].lower()
         self._owners = 0

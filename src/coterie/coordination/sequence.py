@@ -17,6 +17,7 @@ from .names import checked_name, scoped
 __all__ = ["Sequence"]
 
 _MOST = 1_000_000
+_MAX_BLOCKS = 10_000
 _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(int, "a sequence")
 
@@ -40,7 +41,8 @@ class Sequence:
     A node takes `block` numbers with one commit, and hands them out without asking again. So the numbers of
     one node rise, and those of several nodes rise together only roughly. With `block=1` each number is
     greater than all that were handed out before it was asked for. There are gaps: numbers that a node had
-    left when it stopped, and those of a commit without an answer, are never used.
+    left when it stopped, and those of a commit without an answer, are never used. Nor is the rest of the
+    least recently used block, once a node holds 10,000 blocks for its sequences and tenants.
     """
 
     def __init__(self, name: str, *, block: int = 100, per_tenant: bool = False) -> None:
@@ -70,6 +72,9 @@ class Sequence:
         key = f"{here.app}/{kind}/{quoted(name)}"
         with here.operations.begin("reserve", name, (self, count)) as operation:
             block: _Block = here.numbers.setdefault((key, self.block), _Block())
+            here.numbers.move_to_end((key, self.block))
+            if len(here.numbers) > _MAX_BLOCKS:
+                here.numbers.popitem(last=False)
             if block.end - block.next < count:
                 async with block.lock:
                     if block.end - block.next < count:

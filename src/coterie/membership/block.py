@@ -51,6 +51,7 @@ class MembershipBlock(Block):
         self.directory: MemberDirectory = MemberDirectory(self.membership)
         runtime.bindings[MemberDirectory] = self.directory
         runtime.control.answer("ping", lambda: runtime.id)
+        runtime.control.answer("time", runtime.ports.clock.time)
 
     async def open(self) -> None:
         await self.membership.start()
@@ -91,6 +92,7 @@ class MembershipBlock(Block):
                 workflows=runtime.workflows,
                 subscriptions=runtime.subscriptions,
                 schemas=tuple(runtime.schemas.items()),
+                indexes=runtime.indexes,
                 state=MemberState.SERVING,
                 started=runtime.ports.clock.time(),
                 version=__version__,

@@ -88,6 +88,8 @@ class Runtime:
         """The groups, with their topics, whose events it handles: `shipping/orders`."""
         self.schemas: dict[str, int] = {}
         """A fingerprint of the type of each topic."""
+        self.indexes: tuple[str, ...] = ()
+        """The secondary indexes that it declares."""
         self.pending: Callable[[], int] = lambda: 0
         """Returns how many calls it is answering."""
         self.fail: Callable[[CoterieError], None] = lambda _error: None

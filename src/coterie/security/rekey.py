@@ -14,6 +14,7 @@ from ..ports.store import Check, Commit, Entry, Put
 from ..runtime import Attempts, Declarations, Runtime
 from ..runtime.reading import pages
 from ..state import StrongMap
+from ..state.deadlines import deadline_of, with_deadline, without_deadline
 from ..topics import Topic
 from ..topics.dead_letters import records_within
 from ..workflows import Workflow
@@ -74,11 +75,15 @@ class _Rekeying:
     async def rewrite(self, mapping: StrongMap[Any]) -> None:
         if mapping.encrypt is None:
             return
-        async for page in pages(self._store, self._runtime.bindings[mapping].prefix):
+        for area in ("map", "index-secret"):
+            await self._rewrite_all(mapping, f"{self._runtime.app.name}/{area}/{mapping.name}/")
+
+    async def _rewrite_all(self, mapping: StrongMap[Any], prefix: str) -> None:
+        async for page in pages(self._store, prefix):
             states = await asyncio.gather(*(self._rewrite(mapping, entry) for entry in page))
             for entry, state in zip(page, states, strict=True):
                 if state:
-                    self.found[f"map {mapping.name}", key_id(entry.value), state] += 1
+                    self.found[f"map {mapping.name}", key_id(without_deadline(entry.value)), state] += 1
 
     async def _rewrite(self, mapping: StrongMap[Any], entry: Entry | None) -> str:
         """Return the `state` of the entry afterwards; empty if there was nothing to do."""
@@ -89,10 +94,11 @@ class _Rekeying:
                 value = mapping.sealed(entry.key, mapping.opened(entry))
             except CorruptData:
                 return "unreadable"
-            if key_id(value) == key_id(entry.value):
+            if key_id(value) == key_id(without_deadline(entry.value)):
                 return ""
             if self._dry_run:
                 break
+            value = with_deadline(value, deadline_of(entry))
             try:
                 unchanged = Check(entry.key, entry.version)
                 await self._store.commit(Commit((Put(entry.key, value, entry.lease),), (), (unchanged,)))
@@ -130,7 +136,7 @@ class _Rekeying:
         if retired:
             async for page in pages(self._store, f"{self._runtime.app.name}/"):
                 for entry in page:
-                    if (block := entry.key.split("/")[1]) != "map":
+                    if (block := entry.key.split("/")[1]) not in {"map", "index-secret"}:
                         for id_ in retired:
                             found[f"{block} records", id_, "remaining"] += entry.value.count(ENCRYPTED + id_)
         return found

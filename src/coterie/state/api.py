@@ -4,8 +4,9 @@ from .block import StateBlock
 from .declarations import StateDeclarations
 from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
 from .maps import Item, MapBinding, MapChange, StrongMap
+from .scanning import Scanning, scans
 from .split import Split
-from .transactions import Scanning, Transaction, Transactional, TransactionBinding, scans
+from .transactions import Transaction, Transactional, TransactionBinding
 from .two_phase import Database
 
 __all__ = [

@@ -13,11 +13,13 @@ from ..runtime import (
     Requirement,
     Runtime,
 )
-from ..telemetry import Family, gauge
+from ..telemetry import Family, counters, gauge
+from .catalog import Catalog
 from .maps import MapBinding, StrongMap
 from .observed import ObservedStore
+from .scanning import Scanning
 from .split import Split
-from .transactions import Scanning, Transactional, TransactionBinding
+from .transactions import Transactional, TransactionBinding
 from .two_phase import Coordinator, Database
 
 __all__ = ["StateBlock"]
@@ -35,6 +37,7 @@ class StateBlock(Block):
                 what=f"the map {declared.name!r} of the app {app.name!r}",
                 consistency=declared.consistency,
                 durability=declared.durability,
+                several_keys=bool(declared.indexes),
             )
         for name in app.declared(Database):
             yield Requirement(
@@ -48,6 +51,7 @@ class StateBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self._coordinator: Coordinator | None = None
+        self._catalog: Catalog | None = None
 
     async def open(self) -> None:
         runtime = self.runtime
@@ -60,17 +64,25 @@ class StateBlock(Block):
         router = runtime.bindings.get(Split)
         if operations.tracer or operations.observed("read") or operations.observed("commit"):
             store = ObservedStore(store, prefix, operations)
+        self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
         for name, declared in runtime.app.declared(StrongMap).items():
             own = f"{prefix}{name}/"
             shard_key = router.shard_key if router and router.split_of(own) else None
             runtime.bindings[declared] = MapBinding(
-                store=store, prefix=own, entropy=entropy, operations=operations, shard_key=shard_key
+                store=store,
+                prefix=own,
+                entropy=entropy,
+                operations=operations,
+                shard_key=shard_key,
+                indexed=self._catalog.indexed,
             )
         runtime.bindings[Transactional] = TransactionBinding(
             store=store, entropy=entropy, operations=operations, coordinator=self._coordinator
         )
 
     async def run(self) -> None:
+        if self._catalog is not None:
+            self._catalog.run()
         if self._coordinator is not None and self.runtime.app.declared(Database):
             self._coordinator.run()
 
@@ -78,6 +90,13 @@ class StateBlock(Block):
         return queues_of(*map(self.runtime.bindings.get, self.runtime.app.declared(Database).values()))
 
     def collect(self) -> Iterable[Family]:
+        if self._catalog is not None and self._catalog.counts:
+            yield counters(
+                "coterie_map_events_total",
+                "Expired entries, cache hits and misses, and index lookups that had to scan the map.",
+                ("map", "event"),
+                self._catalog.counts,
+            )
         if self._coordinator is not None and self.runtime.app.declared(Database):
             yield gauge(
                 "coterie_transactions_in_doubt",
@@ -86,5 +105,7 @@ class StateBlock(Block):
             )
 
     async def close(self) -> None:
+        if self._catalog is not None:
+            await self._catalog.close()
         if self._coordinator is not None:
             await self._coordinator.close()

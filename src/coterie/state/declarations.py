@@ -13,6 +13,7 @@ from ..runtime.declarations import Declarations, checked_function, checked_name
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
     from ..runtime.rules import Who
+    from .counters import StrongCounter
     from .maps import StrongMap
     from .split import Split
     from .transactions import Transaction, Transactional
@@ -72,6 +73,40 @@ class StateDeclarations(Declarations):
         """
         self.features.add("splits")
         return self.declare("split", state.Split(name, until))
+
+    def counter(
+        self,
+        name: str,
+        *,
+        durability: Durability = Durability.NONE,
+        read: Who | None = None,
+        write: Who | None = None,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+        split: Split | None = None,
+    ) -> StrongCounter:
+        """Declare exact counters by key, which any number of writers can add to without conflicts.
+
+        They are stored in a strong map of this name, so the options are those of `map`.
+        """
+        from .counters import StrongCounter
+
+        if getattr(split, "until", "/") != "/":
+            raise InvalidConfiguration(
+                f"the counter {name!r} cannot be in {split!r}, which would spread the parts of one number",
+                hint='use a split with until="/"',
+            )
+        deltas = self.map(
+            name,
+            str,
+            durability=durability,
+            read=read,
+            write=write,
+            encrypt=encrypt,
+            per_tenant=per_tenant,
+            split=split,
+        )
+        return self.declare("counter", StrongCounter(deltas))
 
     @property
     def databases(self) -> Mapping[str, Database]:

@@ -11,9 +11,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from ..context import current
 from ..errors import Conflict
 from ..ports.store import ABSENT, Commit, Entry, Store
 from ..runtime import Step
+from .catalog import Catalog
+from .maps import StrongMap
 from .transactions import Transaction, Transactional, TransactionBinding
 
 __all__ = ["GroupMember", "NeedsOwnCommit", "TransactionGroup"]
@@ -53,8 +56,8 @@ class GroupMember(Transaction):
             self._ended = True
         if self._refused:
             raise NeedsOwnCommit
-        if self._unread:
-            await self._keep_unknown_fields()
+        if self._unread or self._maintained or self._chores:
+            await self._prepare()
 
     async def is_current(self) -> bool:
         """Return whether all that it has read is in the Store now. If not, its error means nothing."""
@@ -73,8 +76,13 @@ class GroupMember(Transaction):
             return entries[stored]
         return entries.setdefault(stored, await super()._read(stored))
 
-    def _check_own_commit(self) -> None:
-        self._check_open()
+    async def _unexpired(self, mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
+        if await current().bindings[Catalog].expiry(mapping).is_due(entry):
+            self._group.forget()
+            self._leave_group()  # The entry may be one that the group has not committed yet.
+        return entry
+
+    def _leave_group(self) -> None:
         self._refused = True
         raise NeedsOwnCommit
 

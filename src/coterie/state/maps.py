@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Set
 from contextlib import aclosing
-from typing import Any, Generic, Literal, TypeVar, overload
+from operator import methodcaller
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
-from ..codec import UNENCODABLE, Codec, UnknownFields, codec_for, type_name
-from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
+from ..codec import UNENCODABLE, type_name
+from ..codec.encryption import EncryptionKeys
 from ..context import CURRENT, current, note_failure
-from ..errors import Conflict, CorruptData, Fenced, InvalidArgument, NotRunning
+from ..errors import Conflict, Fenced, InvalidArgument, NotRunning
 from ..ports.entropy import Entropy
 from ..ports.guarantees import Consistency, Durability
 from ..ports.store import ABSENT, Batch, Change, Check, Commit, Entry, Put, Store, version_of
-from ..runtime import Attempts, Operations, Step, current_step
-from ..runtime.tenancy import Budgets, tenant_of, tenant_prefix
+from ..runtime import Attempts, Operations, current_step
+from ..runtime.tenancy import tenant_prefix
+from .catalog import Catalog
+from .deadlines import MARKER, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, commit_step
+from .values import MapValues
+
+if TYPE_CHECKING:
+    from .caches import MapCache
+    from .indexes import Index
 
 __all__ = ["Item", "MapBinding", "MapChange", "StrongMap"]
 
 V = TypeVar("V")
 D = TypeVar("D")
+K = TypeVar("K")
 
 _PAGE = 500
-_log = logging.getLogger("coterie.state")
 
 
 class Item(msgspec.Struct, Generic[V], frozen=True):
@@ -56,9 +63,11 @@ class MapBinding(msgspec.Struct, frozen=True, kw_only=True):
     operations: Operations = msgspec.field(default_factory=Operations)
     shard_key: Callable[[str, bool], str] | None = None
     """Of a split map: returns the shard key of a key in the store, or with true, of a prefix."""
+    indexed: Set[object] = frozenset()
+    """`Catalog.indexed`."""
 
 
-class StrongMap(Generic[V]):
+class StrongMap(MapValues[V]):
     """A map from text to values of one type, shared by all nodes, linearizable.
 
     Declared with `app.map(name, type)` and used from any code that runs on a node or within
@@ -78,17 +87,11 @@ class StrongMap(Generic[V]):
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
     ) -> None:
-        self.name = name
-        self.type = tp
+        super().__init__(name, tp, encrypt, per_tenant=per_tenant)
+        self.indexes: dict[str, Index[Any, V]] = {}
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
-        self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
-        self._guarded = per_tenant or encrypt is not None
-        self.codec: Codec[V] = codec_for(tp)
         self._encode = self.codec.encode
-        self._has_objects = self.codec.has_objects
-        self._unknown = UnknownFields(self.codec)
         self._validate = self.codec.validate
         # The type alone shows that these are valid. Asking msgspec costs more than the rest of a put.
         self._plain = tp if tp in (bytes, str, bool) else None
@@ -106,22 +109,41 @@ class StrongMap(Generic[V]):
         """Return the value of `key`, or `default` when it is absent."""
         binding, stored = self.locate(key)
         entry = await binding.store.get(stored)
+        if entry is not None and entry.value and entry.value[0] == MARKER:
+            entry = await self.unexpired(entry)
         return default if entry is None else self.decode(entry)
+
+    async def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, V]:
+        """Return the values of the `keys` that exist, in the given order. Each read is linearizable.
+
+        With `atomic`, all values are from the same moment. Then more than 128 keys raise `TooLarge`.
+        """
+        from .writes import get_many
+
+        return await get_many(self, keys, atomic=atomic)
 
     async def get_item(self, key: str) -> Item[V] | None:
         """Return the value of `key` with its version, or None when it is absent."""
         binding, stored = self.locate(key)
-        entry = await binding.store.get(stored)
+        entry = await self.unexpired(await binding.store.get(stored))
         return None if entry is None else Item(key, self.decode(entry), entry.version)
 
     async def put(
-        self, key: str, value: V, *, expect: int | None = None, fence: Fencing | None = None
+        self,
+        key: str,
+        value: V,
+        *,
+        expect: int | None = None,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
     ) -> int:
         """Write `value` under `key` and return its version.
 
         With `expect`, only if the entry's version is that one, or, with `expect=0`, if there is no
         entry; otherwise raises `Conflict`. With `fence`, a lease, only if that lease is still held and no
-        later holder has written; otherwise raises `Fenced`.
+        later holder has written; otherwise raises `Fenced`. Raises `AlreadyExists` if a unique index refuses
+        the value. With `ttl_s`, the entry is deleted after so many seconds. Without, it stays, even if the
+        value that it replaces had a time to live.
 
         The fields that a later version of the program has added to the entry are kept with `expect`, and
         also if this process has read the entry before. Otherwise the whole entry is replaced.
@@ -129,6 +151,15 @@ class StrongMap(Generic[V]):
         # A put is so quick that each function call shows. So what most of them do not need is left out here.
         binding = self._binding()
         stored = binding.prefix + key if type(key) is str and key else self.locate(key)[1]
+        if (
+            ttl_s is not None
+            or (expect is None and stored in self._unknown.places)  # As `has_unknown_fields`.
+            or (self in binding.indexed and await self._is_indexed())
+        ):
+            from .writes import write
+
+            change = methodcaller("put", self, key, value, ttl_s=ttl_s)
+            return await write(self, "put", key, change, expect=expect, fence=fence)
         if binding.operations.has_rules:
             binding.operations.authorize("write", self.name, key)
         checked = value if type(value) is self._plain else self._validate(value)
@@ -136,8 +167,6 @@ class StrongMap(Generic[V]):
             written = self._encode(checked)
         except UNENCODABLE as error:
             raise self._unencodable(error) from error
-        if expect is None and stored in self._unknown.places:  # As `has_unknown_fields`.
-            return await self._put_back(key, checked, fence)
         if expect and self._has_objects:
             former = await binding.store.get(stored)
             if former is not None and former.version == expect:  # Otherwise the commit fails.
@@ -158,9 +187,31 @@ class StrongMap(Generic[V]):
         CURRENT.get().acted = True
         return version
 
+    async def put_many(
+        self,
+        items: Mapping[str, V],
+        *,
+        atomic: bool = True,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> None:
+        """Write all `items` or none. Raises `TooLarge` if they do not fit one commit, otherwise as `put`.
+
+        A commit holds 128 keys, including timers and index records. `atomic=False` writes any number of
+        items in several commits. If one of these fails after others, the error's outcome is `unknown`.
+        """
+        from .writes import put_many
+
+        await put_many(self, items, ttl_s, fence, atomic=atomic)
+
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
         """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
         binding, stored = self.locate(key, "write")
+        if self in binding.indexed and await self._is_indexed():
+            from .writes import write
+
+            await write(self, "delete", key, methodcaller("delete", self, key), expect=expect, fence=fence)
+            return
         commit = Commit((), (stored,), () if expect is None else (Check(stored, expect),))
         try:
             await commit_step(binding.store, commit, fence, f"delete {self.name}/{key}")
@@ -170,10 +221,23 @@ class StrongMap(Generic[V]):
             raise self._conflict(error, key, expect or 0) from error
 
     @overload
-    async def update(self, key: str, fn: Callable[[V | None], V], *, fence: Fencing | None = None) -> V: ...
+    async def update(
+        self,
+        key: str,
+        fn: Callable[[V | None], V],
+        *,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
+    ) -> V: ...
     @overload
     async def update(
-        self, key: str, fn: Callable[[V], V], *, default: V, fence: Fencing | None = None
+        self,
+        key: str,
+        fn: Callable[[V], V],
+        *,
+        default: V,
+        fence: Fencing | None = None,
+        ttl_s: float | None = None,
     ) -> V: ...
     async def update(
         self,
@@ -182,12 +246,13 @@ class StrongMap(Generic[V]):
         *,
         default: V | None = None,
         fence: Fencing | None = None,
+        ttl_s: float | None = None,
     ) -> V:
         """Replace the value of `key` by `fn(value)`, atomically, and return the new one.
 
         `fn` gets `default` when the key is absent. It may be called several times, so it must have no
         other effect. Raises `Conflict` when it loses every race of many, `Fenced` as `put` does, and
-        whatever `fn` raises.
+        whatever `fn` raises. `ttl_s` sets a new time to live. Without it, the entry keeps its deadline.
         """
         _, stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
         step = await current_step(f"update {self.name}/{key}")
@@ -197,36 +262,27 @@ class StrongMap(Generic[V]):
         def change(entry: Entry | None) -> V:
             return fn(default if entry is None else self.decode(entry))
 
-        return (await self._replace(key, change, step, fence))[0]
-
-    async def _put_back(self, key: str, value: V, fence: Fencing | None) -> int:
-        """Do what `put` does, but keep the fields that only a later version of the program knows."""
-        step = await current_step(f"put {self.name}/{key}")
-        if step is not None and step.result is not None:
-            current().acted = True
-            return step.version
-        return (await self._replace(key, lambda _: value, step, fence))[1]
-
-    async def _replace(
-        self, key: str, change: Callable[[Entry | None], V], step: Step | None, fence: Fencing | None
-    ) -> tuple[V, int]:
-        """Replace an entry by `change(entry)`, atomically; return the new value and its version."""
-        binding, stored = self.locate(key, "write")
+        binding, _ = self.locate(key, "write")
+        plain = ttl_s is None and not (self in binding.indexed and await self._is_indexed())
         if step is not None:
             fence = all_of((fence, step.owner))
         async for _ in Attempts(binding.entropy):
-            entry = await binding.store.get(stored)
+            if not plain or deadline_of(entry := await binding.store.get(stored)):
+                from .writes import update
+
+                return await update(self, key, change, ttl_s=ttl_s, step=step, fence=fence)
             value = change(entry)
             put, check = Put(stored, self.encode(value, entry, stored)), Check(stored, version_of(entry))
             commit = Commit((put,), (), (check,))
             if step is not None:
                 commit = await step.add_to(commit, put.value)
             try:
-                return value, await commit_fenced(binding.store, commit, fence)
+                await commit_fenced(binding.store, commit, fence)
             except Fenced:
                 raise
             except Conflict:
                 continue
+            return value
         raise Conflict(
             f"{self.name}[{key!r}] changed during each of {Attempts.MOST} attempts to update it",
             hint="spread the writes over several keys",
@@ -248,7 +304,7 @@ class StrongMap(Generic[V]):
                 page = await binding.store.scan(
                     binding.prefix + prefix, after=after, limit=_PAGE if left is None else min(_PAGE, left)
                 )
-                for entry, value in self.readable(page.entries):
+                for entry, value in self.readable(await self.all_unexpired(page.entries)):
                     item = Item(entry.key[len(binding.prefix) :], value, entry.version)
                     if observed:
                         operation.progress(Item(owner + item.key, value, entry.version))
@@ -266,14 +322,59 @@ class StrongMap(Generic[V]):
         """
         binding, _ = self.locate_prefix(prefix)
         known: dict[str, int] = {}
-        first = True
+        first, bindings = True, current().bindings
         async with aclosing(binding.store.watch(binding.prefix + prefix)) as batches:
             async for batch in batches:
                 for change in _new_changes(batch, known):
+                    if change.value and deadline_of(Entry(change.key, change.value, change.version)):
+                        bindings[Catalog].expiry(self).start_sweeping()
                     if initial or not first:
                         for seen in self._map_changes(change, change.key[len(binding.prefix) :]):
                             yield seen
                 first = False
+
+    def index(
+        self, name: str, term: Callable[[V], K | None], *, unique: bool = False, version: int = 1
+    ) -> Index[K, V]:
+        """Declare a secondary index, which every write keeps up to date in the same commit.
+
+        `term(value)` returns text, bytes, a number, a date, a UUID, an enum or a tuple of these, or None to
+        leave the entry out. It must depend only on the value. Raise `version` when you change what it
+        returns. With `unique`, a write raises `AlreadyExists` if another entry has the same term.
+        """
+        from .indexes import Index
+
+        return Index(self, name, term, multi=False, unique=unique, version=version)
+
+    def multi_index(
+        self, name: str, terms: Callable[[V], Iterable[K]], *, unique: bool = False, version: int = 1
+    ) -> Index[K, V]:
+        """Declare an index in which an entry has any number of terms, such as tags. Otherwise as `index`."""
+        from .indexes import Index
+
+        return Index(self, name, terms, multi=True, unique=unique, version=version)
+
+    def cache(
+        self,
+        *,
+        max_staleness_s: float,
+        max_entries: int = 10_000,
+        max_bytes: int = 64 * 1024 * 1024,
+        watch: bool = True,
+    ) -> MapCache[V]:
+        """Declare a cache in each process, whose answers are never more than `max_staleness_s` out of date.
+
+        A watch usually refreshes it much sooner. The watch begins by reading the whole map, so use
+        `watch=False` for a map that does not fit in memory.
+        """
+        from .caches import MapCache
+
+        return MapCache(self, max_staleness_s, max_entries, max_bytes, watch=watch)
+
+    async def _is_indexed(self) -> bool:
+        catalog: Catalog = current().bindings[Catalog]
+        await catalog.load()
+        return self in catalog.indexed
 
     def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:
         """Yield a change of the Store as one of the map, unless its value cannot be read."""
@@ -295,21 +396,6 @@ class StrongMap(Generic[V]):
             return msgspec.structs.replace(binding, prefix=binding.prefix + tenant_prefix(self))
         return binding
 
-    def _owner(self, stored: str) -> tuple[str, str]:
-        """Return the tenant of a key in the store, or nothing, and the scope of its encryption."""
-        tenant = tenant_of(stored.split("/", 3)[3]) if self.per_tenant else ""
-        return tenant, f"map/{self.name}/{tenant}"
-
-    def _guard(self, stored: str, written: bytes) -> bytes:
-        """Encrypt a value that is about to be written, and charge it to its tenant's quota."""
-        written = self.sealed(stored, written)
-        if self.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
-            budgets.charge(self._owner(stored)[0], len(stored) + len(written))
-        return written
-
-    def _unencodable(self, error: Exception) -> InvalidArgument:
-        return InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}")
-
     def _conflict(self, error: Conflict, key: str, expect: int) -> Conflict:
         return type(error)(
             f"{self.name}[{key!r}] is not at version {expect}" if expect else f"{self.name}[{key!r}] exists",
@@ -317,6 +403,18 @@ class StrongMap(Generic[V]):
         )
 
     # Transactions use these as well.
+
+    async def unexpired(self, entry: Entry | None) -> Entry | None:
+        """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
+        if not deadline_of(entry):
+            return entry
+        catalog: Catalog = current().bindings[Catalog]
+        return await catalog.expiry(self).unexpired(entry)
+
+    async def all_unexpired(self, entries: Iterable[Entry]) -> list[Entry]:
+        """Apply `unexpired` to a page of entries, and return those that remain."""
+        found = [await self.unexpired(each) if deadline_of(each) else each for each in entries]
+        return [each for each in found if each is not None]
 
     def locate(self, key: str, action: Literal["read", "write"] = "read") -> tuple[MapBinding, str]:
         """Return where the running node keeps this map, and the key in the store that stands for `key`.
@@ -342,67 +440,6 @@ class StrongMap(Generic[V]):
         binding = self._binding()
         binding.operations.authorize("read", self.name, "", lambda: {"prefix": prefix})
         return binding, binding.prefix + prefix
-
-    def encode(self, value: V, former: Entry | None = None, stored: str = "") -> bytes:
-        """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
-
-        It keeps the fields of the `former` entry that only a later version of the program knows. An
-        encrypted or per-tenant map needs the key in the store, `stored`.
-        """
-        try:
-            written = self.codec.encode_valid(value)
-        except UNENCODABLE as error:
-            raise self._unencodable(error) from error
-        if former is not None:
-            written = self._unknown.keep(self.opened(former), written)
-        return self._guard(stored, written) if self._guarded else written
-
-    def sealed(self, stored: str, written: bytes) -> bytes:
-        """Return an encoded value, encrypted for the key `stored` if the map is encrypted."""
-        if self.encrypt is None:
-            return written
-        tenant, scope = self._owner(stored)
-        return self.encrypt.encrypt(written, scope, stored, current().bindings[self].entropy.secret, tenant)
-
-    def opened(self, entry: Entry) -> bytes:
-        """Undo `sealed`. Raises `CorruptData` if that is not possible."""
-        if self.encrypt is None:
-            return entry.value
-        return self.encrypt.decrypt(entry.value, self._owner(entry.key)[1], entry.key)
-
-    def has_unknown_fields(self, stored: str) -> bool:
-        """Return whether an entry was read that has fields which only a later version knows."""
-        return stored in self._unknown.places
-
-    def readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
-        """Yield each entry with its value, without those that this version of the program cannot read."""
-        for entry in entries:
-            try:
-                value = self.decode(entry)
-            except MissingKey:
-                raise  # Otherwise a full map could look empty.
-            except CorruptData as error:
-                _log.warning("left out of a scan or a watch: %s", error)
-                continue
-            yield entry, value
-
-    def decode(self, entry: Entry) -> V:
-        """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
-        written = entry.value if self.encrypt is None else self.opened(entry)
-        try:
-            value = self.codec.decode(written)
-        except InvalidArgument as error:
-            if written.startswith(ENCRYPTED):
-                raise MissingKey(
-                    f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
-                ) from None
-            raise CorruptData(
-                f"the entry {entry.key!r} of the map {self.name!r} is {error.message}",
-                hint="was the map's type changed? give new fields defaults, or use a new map name",
-            ) from error
-        if self._has_objects:
-            self._unknown.note(entry.key, written, value)
-        return value
 
 
 def _new_changes(batch: Batch, known: dict[str, int]) -> Iterator[Change]:

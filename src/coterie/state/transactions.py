@@ -7,18 +7,26 @@ store checks and writes in one atomic commit, so committed transactions are stri
 
 from __future__ import annotations
 
-import dis
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Set
 from functools import partial
-from itertools import pairwise
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    overload,
+)
 
 import msgspec
 
 from ..codec import UNENCODABLE, Codec, result_codec
 from ..context import current
-from ..errors import Conflict, InvalidArgument, NotRunning, Outcome, Unavailable
+from ..errors import Conflict, InvalidArgument, NotRunning
 from ..ports.entropy import Entropy
 from ..ports.external import GivenHeaders
 from ..ports.participant import Branch, SqlConnection
@@ -32,12 +40,17 @@ from ..runtime import (
     Step,
     current_step,
 )
+from .catalog import Catalog, unapplied
+from .deadlines import check_ttl, deadline_of
 from .fencing import Fencing, all_of, commit_fenced
 from .maps import Item, MapBinding, StrongMap
 from .split import apart
 from .two_phase import Coordinator, Database, Decision
 
-__all__ = ["Transaction", "TransactionBinding", "Transactional", "scans"]
+if TYPE_CHECKING:
+    from .counters import StrongCounter
+
+__all__ = ["Transaction", "TransactionBinding", "Transactional"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -71,6 +84,14 @@ class Publishable(Protocol[E_contra]):
         ...
 
 
+class Write(NamedTuple):
+    """A put or a deletion that may need a timer or index records."""
+
+    mapping: StrongMap[Any]
+    ttl_s: float | None = None
+    keep_ttl: bool = False
+
+
 class Transaction:
     """What a transactional function reads and writes through.
 
@@ -79,12 +100,15 @@ class Transaction:
     """
 
     __slots__ = (
+        "_added",
         "_branches",
+        "_chores",
         "_coordinator",
         "_deletes",
         "_ended",
         "_events",
         "_fences",
+        "_maintained",
         "_puts",
         "_ranges",
         "_reads",
@@ -106,6 +130,11 @@ class Transaction:
         self._unread: dict[str, tuple[StrongMap[Any], Any]] = {}
         """What is put without being read here, to entries that have fields which this version lacks."""
         self._events: list[tuple[Put, Callable[[], None]]] = []
+        self._maintained: dict[str, Write] = {}
+        self._added: dict[str, str] = {}
+        """The key of its delta, by the prefix of each counter that it adds to."""
+        self._chores: tuple[Callable[[], Awaitable[None]], ...] = ()
+        """What to do before the commit."""
         self._ended = False
         self._shard = ""
 
@@ -117,17 +146,26 @@ class Transaction:
     async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
     async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. The commit fails if it changes before then."""
-        stored = self._stored(mapping, key, "read")
+        binding, stored = mapping.locate(key)
+        self._check(mapping, binding, stored)
         if stored in self._puts:
             return mapping.codec.decode(mapping.opened(Entry(stored, self._puts[stored], 0)))
         if stored in self._deletes:
             return default
+        entry = await self._entry(mapping, stored)
+        return default if entry is None else mapping.decode(entry)
+
+    async def _entry(self, mapping: StrongMap[Any], stored: str) -> Entry | None:
         if stored not in self._reads:
             read = await self._read(stored)
+            if deadline_of(read):
+                read = await self._unexpired(mapping, read)
             # Of several concurrent reads of a key the first counts: the commit checks one version.
             self._reads.setdefault(stored, read)
-        entry = self._reads[stored]
-        return default if entry is None else mapping.decode(entry)
+        return self._reads[stored]
+
+    async def _unexpired(self, mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
+        return await mapping.unexpired(entry)
 
     async def scan(self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
         """Return the first `limit` entries whose keys start with `prefix`, in the order of their keys.
@@ -142,6 +180,8 @@ class Transaction:
         wanted = limit + len(self._deletes)
         while True:
             page = await unapplied(self._store.scan(start, limit=wanted))
+            if await mapping.all_unexpired(page.entries) != list(page.entries):
+                continue  # It has deleted expired entries.
             last = page.entries[-1].key if page.more else ""
             items = self._items(mapping, binding, page, start, last)
             if len(items) >= limit or not page.more or wanted >= _MOST_SCANNED:
@@ -168,25 +208,37 @@ class Transaction:
             for entry, value in mapping.readable(seen)
         ]
 
-    def put(self, mapping: StrongMap[V], key: str, value: V) -> None:
+    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: float | None = None) -> None:
         """Write `value` under `key` at the commit. Unless `get` has read the key, overwrite any value.
 
         Of an entry that was read, also before the transaction, the fields are kept that only a later version
-        of the program knows.
+        of the program knows. `ttl_s` is as for `StrongMap.put`.
         """
-        stored = self._stored(mapping, key, "write")
+        if ttl_s is not None:
+            check_ttl(ttl_s)
+        binding, stored = mapping.locate(key, "write")
+        self._check(mapping, binding, stored)
         former = None if stored in self._deletes else self._reads.get(stored)
         self._puts[stored] = mapping.encode(value, former, stored)
         if stored not in self._deletes and mapping.has_unknown_fields(stored):
             self._unread[stored] = mapping, value
         self._deletes.discard(stored)
+        if ttl_s or mapping in binding.indexed or stored in self._maintained:
+            self._maintained[stored] = Write(mapping, ttl_s)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` at the commit, if there is one."""
-        stored = self._stored(mapping, key, "write")
+        binding, stored = mapping.locate(key, "write")
+        self._check(mapping, binding, stored)
         self._puts.pop(stored, None)
         self._unread.pop(stored, None)
         self._deletes.add(stored)
+        if mapping in binding.indexed or stored in self._maintained:
+            self._maintained[stored] = Write(mapping)
+
+    def add(self, counter: StrongCounter, key: str, amount: int = 1) -> None:
+        """Add to a counter at the commit. This reads nothing, so it never makes the transaction run again."""
+        counter._stage(self, key, amount)
 
     def publish(
         self,
@@ -239,9 +291,13 @@ class Transaction:
     def _read(self, stored: str) -> Awaitable[Entry | None]:
         return unapplied(self._store.get(stored))
 
+    def _leave_group(self) -> None:
+        """Raise if this transaction shares its commit with others."""
+
     def _check_own_commit(self) -> None:
         """Raise unless this transaction is open, and does not share its commit with others."""
         self._check_open()
+        self._leave_group()
 
     def _check_open(self) -> None:
         if self._ended:
@@ -249,11 +305,6 @@ class Transaction:
                 "the transaction is over: its function has ended, so nothing can be added to its commit",
                 hint="await all that uses `txn` before the function returns",
             )
-
-    def _stored(self, mapping: StrongMap[Any], key: str, action: Literal["read", "write"]) -> str:
-        binding, stored = mapping.locate(key, action)
-        self._check(mapping, binding, stored)
-        return stored
 
     def _check(
         self, mapping: StrongMap[Any], binding: MapBinding, stored: str, is_prefix: bool = False
@@ -268,11 +319,23 @@ class Transaction:
         if binding.store is not self._store:
             raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
 
-    async def _keep_unknown_fields(self) -> None:
+    async def _prepare(self) -> None:
+        """Complete the writes, once: keep unknown fields, and add timers and index records."""
         for stored, (mapping, value) in self._unread.items():
             if stored not in self._reads:
-                entry = self._reads[stored] = await self._read(stored)
-                self._puts[stored] = mapping.encode(value, entry, stored)
+                self._puts[stored] = mapping.encode(value, await self._entry(mapping, stored), stored)
+        for chore in self._chores:
+            await chore()
+        if self._maintained:
+            catalog: Catalog = current().bindings[Catalog]
+            await catalog.load()
+            if any(
+                each.ttl_s or each.keep_ttl or each.mapping in catalog.indexed
+                for each in self._maintained.values()
+            ):
+                from .writes import maintain
+
+                await maintain(self, catalog)
 
     def _checks(self) -> tuple[Check, ...]:
         return tuple(Check(key, version) for key, version in self.reads.items())
@@ -325,30 +388,6 @@ class Transaction:
         except Conflict:
             return False
         return True
-
-
-async def unapplied(read: Awaitable[T]) -> T:
-    """Return the result of something that writes nothing: if it fails, nothing was applied."""
-    try:
-        return await read
-    except Unavailable as error:
-        error.outcome = Outcome.NOT_APPLIED
-        raise
-
-
-class Scanning(msgspec.Struct, frozen=True):
-    """A transaction that scans, which not every engine can keep apart from others."""
-
-    name: str
-
-
-def scans(function: Any) -> bool:
-    """Return whether a transactional function itself calls `txn.scan`, whatever it calls its transaction."""
-    code = getattr(function, "__code__", None)
-    if code is None or "scan" not in code.co_names:
-        return False
-    names = [step.argval for step in dis.get_instructions(code)]
-    return (code.co_varnames[0], "scan") in pairwise(names)
 
 
 class Transactional(SelfRecording, Generic[P, R]):
@@ -411,6 +450,7 @@ class Transactional(SelfRecording, Generic[P, R]):
                     result = await self.function(txn, *args, **kwargs)
                 finally:
                     txn._ended = True
+                await txn._prepare()
             except Exception as error:
                 # The function may have raised because it read a mix of two states, which never existed
                 # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
@@ -420,7 +460,6 @@ class Transactional(SelfRecording, Generic[P, R]):
                 if told is not None:
                     raise told from error
             else:
-                await txn._keep_unknown_fields()
                 operation.progress(txn)
                 try:
                     await txn._commit(self._name, step, b"" if step is None else self._encode(result))

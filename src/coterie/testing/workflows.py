@@ -16,6 +16,8 @@ from ..membership import MembershipBlock
 from ..ports import Store
 from ..ports.store import Commit
 from ..runtime import read_all
+from ..state.counters import StrongCounter
+from ..state.deadlines import without_deadline
 from ..state.two_phase import prefix_of
 from ..workflows import Runner, Runs, Signal, Status, Workflow
 from ..workflows.history import Filter, find_runs
@@ -246,4 +248,11 @@ class _Trial(Cluster):
         assert self._engine.store is not None  # noqa: S101 - it has started
         prefix = f"{self.app.name}/map/"
         entries = await read_all(self._engine.store, prefix)
-        return {entry.key[len(prefix) :]: msgspec.msgpack.decode(entry.value) for entry in entries}
+        found: dict[str, Any] = {}
+        for entry in entries:
+            key, value = entry.key[len(prefix) :], msgspec.msgpack.decode(without_deadline(entry.value))
+            if key.partition("/")[0] in self.app.declared(StrongCounter):  # Its deltas have random keys.
+                key = key.rpartition("/#/")[0]
+                value = found.get(key, 0) + int(value)
+            found[key] = value
+        return found

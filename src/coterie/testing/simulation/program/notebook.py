@@ -16,6 +16,7 @@ from ....errors import CoterieError, Outcome
 from ....ports.store import ABSENT, Commit, Entry, Put
 from ....ports.wire import Failure
 from ....resilience import Rate
+from ....state.deadlines import without_deadline
 from ...history import Interval
 from ...history.operations import show
 from ..host.environment import Stretch
@@ -245,7 +246,8 @@ class Notebook:
     def has_read(self, reads: dict[str, int], written: set[str]) -> None:
         """Note what a transaction has read. Called just before it commits."""
         if written:  # Else there may be no commit, and its reads stand by themselves.
-            self._read = (self._position, reads, written)
+            ours = {key: version for key, version in reads.items() if key.startswith(self.prefix)}
+            self._read = (self._position, ours, written)
 
     def just_read(self, commit: Commit) -> dict[str, int]:
         """Return what the transaction has read that begins to commit: nothing was noted since `has_read`."""
@@ -316,7 +318,7 @@ class Notebook:
         kept = [part for part in parts if self.keep(part)]
         if len(kept) == len(parts):
             self.commits.append(whole)
-        return Commit(tuple(puts), commit.deletes, commit.checks, commit.fences), kept, whole
+        return msgspec.structs.replace(commit, puts=tuple(puts)), kept, whole
 
     def _write(self, host: str, key: str, label: str | None, checks: dict[str, int]) -> Noted:
         name = self.name(key)
@@ -354,6 +356,6 @@ class Notebook:
 def text_of(value: bytes) -> str:
     """Return a stored value in a few characters, for reports."""
     try:
-        return show(msgspec.msgpack.decode(value), _SHOWN)
+        return show(msgspec.msgpack.decode(without_deadline(value)), _SHOWN)
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError):
         return show(repr(value), _SHOWN)

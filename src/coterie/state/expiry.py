@@ -1,0 +1,182 @@
+"""Entries with a time to live.
+
+Expiry is an ordinary deletion that checks the entry's version. A reader that finds an expired entry deletes
+it before it answers, so the map stays linearizable whatever the clocks say. A sweeper deletes the entries
+that nobody reads. It finds them through timers: keys that sort by deadline, committed with their entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from statistics import median_high, median_low
+from typing import Any
+
+from ..errors import Conflict, CoterieError
+from ..membership import Member
+from ..ports.store import Commit, Entry, Put
+from ..runtime import Attempts, ask
+from .catalog import Catalog, unapplied
+from .deadlines import deadline_of
+from .maps import StrongMap
+from .transactions import Transaction, Write
+from .writes import in_batches, maintain, read_many
+
+__all__ = ["ClusterClock", "Expiry"]
+
+_VOTERS = 5
+_ASK_S = 0.5
+_RESYNC_S = 60.0
+_RETRY_S = 5.0
+_POLL_S = 1.0
+_IDLE_POLLS = 60
+_PAGE = 1000
+_BATCH = 40
+
+
+class ClusterClock:
+    """The median of the wall clocks of up to five nodes, so that one wrong clock cannot empty a map.
+
+    An even number of clocks has two medians. Deadlines count from the later one and are compared with the
+    earlier one, so entries expire late rather than early.
+    """
+
+    def __init__(self, catalog: Catalog) -> None:
+        self.agreed: bool = False
+        """Whether a majority has ever answered. Until then, the local clock counts as well."""
+        self._catalog = catalog
+        self._clock = catalog.runtime.ports.clock
+        self._offsets = (0.0, 0.0)
+        self._valid_until = -math.inf
+        catalog.membership.followers.append(self._on_member)
+
+    def _on_member(self, _event: object) -> None:
+        self._valid_until = -math.inf
+
+    async def now(self) -> tuple[float, float]:
+        """Return the earlier and the later median, in seconds since 1970."""
+        if self._clock.boottime() >= self._valid_until:
+            await self._catalog.shared(self, self._synchronize)
+        elapsed = self._clock.boottime()
+        return elapsed + self._offsets[0], elapsed + self._offsets[1]
+
+    async def _synchronize(self) -> None:
+        nodes = (member for member in self._catalog.membership.members if member.address)
+        voters = sorted(nodes, key=lambda member: member.name)[:_VOTERS]
+        offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
+        majority = 2 * len(offsets) > len(voters) or not voters
+        if not majority or not voters:
+            offsets.append(self._clock.time() - self._clock.boottime())
+        if majority or not self.agreed:
+            self._offsets, self.agreed = (median_low(offsets), median_high(offsets)), majority
+        self._valid_until = self._clock.boottime() + (_RESYNC_S if majority else _RETRY_S)
+
+    async def _offset(self, member: Member) -> float | None:
+        runtime, began = self._catalog.runtime, self._clock.boottime()
+        if member.id == runtime.id:
+            return self._clock.time() - began
+        with suppress(CoterieError):
+            time = await ask(runtime.channels[member.address], "time", float, timeout_s=_ASK_S)
+            ended = self._clock.boottime()
+            if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
+                return time - (began + ended) / 2
+        return None
+
+
+class Expiry:
+    """Deletes the expired entries of one map."""
+
+    def __init__(self, catalog: Catalog, mapping: StrongMap[Any]) -> None:
+        self._catalog = catalog
+        self._mapping = mapping
+        self._store = catalog.store
+        self._entries: str = catalog.runtime.bindings[mapping].prefix
+        self._timers = f"{catalog.derived(mapping.name)}expiry/"
+        self._clock = catalog.part(ClusterClock)
+        self._polls_left = 0
+
+    async def deadline_after(self, ttl_s: float) -> int:
+        """Return the deadline for an entry that is written now."""
+        self.start_sweeping()
+        return max(1, math.ceil(((await self._clock.now())[1] + ttl_s) * 1000))
+
+    async def _now_ms(self) -> float:
+        return (await self._clock.now())[0] * 1000
+
+    def timer(self, stored: str, deadline_ms: int) -> str:
+        """Return the key of an entry's timer."""
+        return f"{self._timers}{deadline_ms:015}|{stored.removeprefix(self._entries)}"
+
+    def _parse(self, timer: Entry) -> tuple[str, int]:
+        deadline, _, key = timer.key.removeprefix(self._timers).partition("|")
+        return self._entries + key, int(deadline)
+
+    async def is_due(self, entry: Entry | None) -> bool:
+        """Return whether an entry has expired."""
+        return 0 < deadline_of(entry) <= await self._now_ms()
+
+    async def unexpired(self, entry: Entry | None) -> Entry | None:
+        """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
+        self.start_sweeping()
+        async for _ in Attempts(self._catalog.runtime.ports.entropy):
+            if entry is None or not await self.is_due(entry):
+                return entry
+            try:
+                await unapplied(self._delete([entry], []))
+            except Conflict:
+                entry = await unapplied(self._store.get(entry.key))
+            else:
+                return None
+        raise Conflict(f"an entry of {self._mapping!r} keeps expiring", hint="use a longer ttl_s")
+
+    async def _delete(self, entries: list[Entry], timers: list[Entry]) -> None:
+        """Delete entries with their timers and index records, and obsolete `timers`, if none has changed."""
+        txn = Transaction(self._store)
+        txn._reads.update((each.key, each) for each in (*entries, *timers))
+        txn._deletes.update(txn._reads)
+        txn._maintained.update((entry.key, Write(self._mapping)) for entry in entries)
+        await self._catalog.load()
+        await maintain(txn, self._catalog)
+        puts = tuple(Put(key, value) for key, value in txn._puts.items())
+        await self._store.commit(Commit(puts, tuple(sorted(txn._deletes)), txn._checks()))
+        self._catalog.counts[self._mapping.name, "expired"] += len(entries)
+
+    def start_sweeping(self) -> None:
+        """Sweep until the map has had no timers for a minute."""
+        if not self._polls_left:
+            self._catalog.spawn(f"expiring entries of the map {self._mapping.name!r}", self._sweep)
+        self._polls_left = _IDLE_POLLS
+
+    async def _sweep(self) -> None:
+        ports = self._catalog.runtime.ports
+        pause_s = _POLL_S
+        while self._polls_left:
+            await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))
+            began = ports.clock.monotonic()
+            first = (await self._store.scan(self._timers, limit=1)).entries
+            # Some engines list every key for a scan. Do not keep them busy.
+            pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))
+            if first and self._parse(first[0])[1] <= await self._now_ms() and self._clock.agreed:
+                with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
+                    while await self._sweep_page():
+                        pass
+            self._polls_left = _IDLE_POLLS if first else self._polls_left - 1
+
+    async def _sweep_page(self) -> bool:
+        """Handle the earliest timers; return whether more may be due."""
+        page, now = await self._store.scan(self._timers, limit=_PAGE), await self._now_ms()
+        due = [timer for timer in page.entries if self._parse(timer)[1] <= now]
+        await in_batches(self._mapping, ((self._parse(each)[0], each) for each in due), _BATCH, self._fire)
+        return page.more and len(due) == len(page.entries)
+
+    async def _fire(self, timers: Sequence[Entry]) -> None:
+        expired, obsolete = list[Entry](), list[Entry]()
+        entries = await read_many(self._store.get, [self._parse(timer)[0] for timer in timers])
+        for timer, entry in zip(timers, entries, strict=True):
+            if entry is not None and deadline_of(entry) == self._parse(timer)[1]:
+                expired.append(entry)
+            else:
+                obsolete.append(timer)
+        await self._delete(expired, obsolete)

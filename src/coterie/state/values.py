@@ -1,0 +1,114 @@
+"""How the values of a strong map become bytes in the Store, and back."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Generic, TypeVar
+
+from ..codec import UNENCODABLE, Codec, UnknownFields, codec_for
+from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
+from ..context import current
+from ..errors import CorruptData, InvalidArgument
+from ..ports.store import Entry
+from ..runtime.tenancy import Budgets, tenant_of
+from .deadlines import MARKER, without_deadline
+
+__all__ = ["MapValues"]
+
+V = TypeVar("V")
+
+_log = logging.getLogger("coterie.state")
+
+
+class MapValues(Generic[V]):
+    """The part of a `StrongMap` that encodes, encrypts and checks its values."""
+
+    def __init__(self, name: str, tp: type[V], encrypt: EncryptionKeys | None, *, per_tenant: bool) -> None:
+        self.name = name
+        self.type = tp
+        self.encrypt: EncryptionKeys | None = encrypt
+        self.per_tenant: bool = per_tenant
+        self._guarded = per_tenant or encrypt is not None
+        self.codec: Codec[V] = codec_for(tp)
+        self._has_objects = self.codec.has_objects
+        self._unknown = UnknownFields(self.codec)
+
+    def _owner(self, stored: str) -> tuple[str, str]:
+        """Return the tenant of a key in the store, or nothing, and the scope of its encryption."""
+        tenant = tenant_of(stored.split("/", 3)[3]) if self.per_tenant else ""
+        return tenant, f"map/{self.name}/{tenant}"
+
+    def _guard(self, stored: str, written: bytes) -> bytes:
+        """Encrypt a value that is about to be written, and charge it to its tenant's quota."""
+        written = self.sealed(stored, written)
+        if self.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
+            budgets.charge(self._owner(stored)[0], len(stored) + len(written))
+        return written
+
+    def _unencodable(self, error: Exception) -> InvalidArgument:
+        return InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}")
+
+    def encode(self, value: V, former: Entry | None = None, stored: str = "") -> bytes:
+        """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
+
+        It keeps the fields of the `former` entry that only a later version of the program knows. An
+        encrypted or per-tenant map needs the key in the store, `stored`.
+        """
+        try:
+            written = self.codec.encode_valid(value)
+        except UNENCODABLE as error:
+            raise self._unencodable(error) from error
+        if former is not None:
+            written = self._unknown.keep(self.opened(former), written)
+        return self._guard(stored, written) if self._guarded else written
+
+    def sealed(self, stored: str, written: bytes) -> bytes:
+        """Return an encoded value, encrypted for the key `stored` if the map is encrypted."""
+        if self.encrypt is None:
+            return written
+        tenant, scope = self._owner(stored)
+        return self.encrypt.encrypt(written, scope, stored, current().bindings[self].entropy.secret, tenant)
+
+    def opened(self, entry: Entry) -> bytes:
+        """Undo `sealed`. Raises `CorruptData` if that is not possible."""
+        value = without_deadline(entry.value)
+        if self.encrypt is None:
+            return value
+        return self.encrypt.decrypt(value, self._owner(entry.key)[1], entry.key)
+
+    def has_unknown_fields(self, stored: str) -> bool:
+        """Return whether an entry was read that has fields which only a later version knows."""
+        return stored in self._unknown.places
+
+    def readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
+        """Yield each entry with its value, without those that this version of the program cannot read."""
+        for entry in entries:
+            try:
+                value = self.decode(entry)
+            except MissingKey:
+                raise  # Otherwise a full map could look empty.
+            except CorruptData as error:
+                _log.warning("left out of a scan or a watch: %s", error)
+                continue
+            yield entry, value
+
+    def decode(self, entry: Entry) -> V:
+        """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
+        written = entry.value
+        if self.encrypt is not None or (written and written[0] == MARKER):
+            written = self.opened(entry)
+        try:
+            value = self.codec.decode(written)
+        except InvalidArgument as error:
+            if written.startswith(ENCRYPTED):
+                raise MissingKey(
+                    f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
+                ) from None
+            raise CorruptData(
+                f"the entry {entry.key!r} of the map {self.name!r} is {error.message}",
+                hint="was the map's type changed? give new fields defaults, or use a new map name",
+            ) from error
+        if self._has_objects:
+            self._unknown.note(entry.key, written, value)
+        return value

@@ -1,0 +1,222 @@
+"""Operations on strong maps that involve several keys: batches, and entries with timers or index records.
+
+Each write is a small transaction. `maintain` adds the timers and index records to any transaction, so
+there is only one place that derives them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from ..context import current
+from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge
+from ..ports.store import Entry, version_of
+from ..runtime import Attempts, Step, current_step
+from .catalog import Catalog, unapplied
+from .deadlines import deadline_of, with_deadline
+from .fencing import Fencing
+from .maps import StrongMap
+from .transactions import Transaction, Write
+
+__all__ = ["get_many", "in_batches", "maintain", "put_many", "read_many", "transact", "update", "write"]
+
+T = TypeVar("T")
+V = TypeVar("V")
+
+_READS_AT_ONCE = 128
+
+
+async def maintain(txn: Transaction, catalog: Catalog) -> None:
+    """Add the deadlines, timers and index records of a transaction's writes to it."""
+    needed = [key for key, each in txn._maintained.items() if each.mapping.indexes or each.ttl_s]
+    unread = [key for key in needed if key not in txn._reads]
+    formers = txn._reads | dict(zip(unread, await read_many(txn._read, unread), strict=True))
+    for stored, (mapping, ttl_s, keep_ttl) in txn._maintained.items():
+        former, key = formers.get(stored), stored.split("/", 3)[3]
+        before = deadline_of(former)
+        if before or ttl_s:
+            expiry = catalog.expiry(mapping)
+            after = await expiry.deadline_after(ttl_s) if ttl_s else before if keep_ttl else 0
+            if before and before != after:
+                txn._deletes.add(expiry.timer(stored, before))
+            if after:
+                txn._puts[stored] = with_deadline(txn._puts[stored], after)
+                txn._puts[expiry.timer(stored, after)] = b""
+        for index in mapping.indexes.values():
+            txn._reads[stored] = former
+            await index.records(catalog).update(txn, stored, former)
+        for id_ in catalog.undeclared.get(mapping.name, ()):
+            txn._puts[f"{catalog.derived(mapping.name)}{id_}/pending/|{key}"] = b""
+
+
+async def transact(
+    mapping: StrongMap[Any],
+    step: Step | None,
+    fence: Fencing | None,
+    body: Callable[[Transaction], Awaitable[bytes | None]],
+) -> int:
+    """Run `body` until its transaction commits; return the revision. `body` returns the step's result."""
+    if step is not None and step.result is not None:
+        current().acted = True
+        return step.version
+    binding = mapping._binding()
+    async for _ in Attempts(binding.entropy):
+        txn = Transaction(binding.store)
+        if fence is not None:
+            txn.fence(fence)
+        result = await body(txn)
+        await txn._prepare()
+        try:
+            return await txn._write(step, result or b"", None)
+        except Conflict as error:
+            if error.code != Conflict.code:
+                raise  # Fenced: no later attempt can succeed.
+    raise Conflict(
+        f"entries of the map {mapping.name!r} changed during each of {Attempts.MOST} attempts",
+        hint="spread the writes over several keys",
+    )
+
+
+async def write(
+    mapping: StrongMap[Any],
+    verb: str,
+    key: str,
+    change: Callable[[Transaction], None],
+    *,
+    expect: int | None,
+    fence: Fencing | None,
+) -> int:
+    """Put or delete one entry."""
+    _, stored = mapping.locate(key, "write")
+
+    async def body(txn: Transaction) -> None:
+        if expect is not None and version_of(await txn._entry(mapping, stored)) != expect:
+            raise mapping._conflict(Conflict(), key, expect)
+        change(txn)
+
+    return await transact(mapping, await current_step(f"{verb} {mapping.name}/{key}"), fence, body)
+
+
+async def update(
+    mapping: StrongMap[V],
+    key: str,
+    change: Callable[[Entry | None], V],
+    *,
+    ttl_s: float | None,
+    step: Step | None,
+    fence: Fencing | None,
+) -> V:
+    """Replace an entry by `change(entry)`. Without `ttl_s`, it keeps its deadline."""
+    _, stored = mapping.locate(key, "write")
+    values: list[V] = []
+
+    async def body(txn: Transaction) -> bytes:
+        values[:] = [change(await txn._entry(mapping, stored))]
+        txn.put(mapping, key, values[0], ttl_s=ttl_s)
+        txn._maintained[stored] = Write(mapping, ttl_s, keep_ttl=True)
+        return txn._puts[stored]
+
+    await transact(mapping, step, fence, body)
+    return values[0]
+
+
+async def get_many(mapping: StrongMap[V], keys: Iterable[str], *, atomic: bool) -> dict[str, V]:
+    """Implement `StrongMap.get_many`."""
+    if isinstance(keys, str | bytes):
+        raise InvalidArgument(f"get_many takes a list of keys, not {keys!r:.60}", hint="use get for one key")
+    located = {key: mapping.locate(key)[1] for key in keys}
+    stored, entries = list(located.values()), list[Entry | None]()
+
+    async def body(txn: Transaction) -> None:
+        for key in stored:
+            txn._check(mapping, mapping._binding(), key)
+        entries[:] = await read_many(partial(txn._entry, mapping), stored)
+
+    if atomic:
+        await _in_one_commit(transact(mapping, None, None, body))
+    else:
+        found = await read_many(mapping._binding().store.get, stored)
+        entries = [await mapping.unexpired(each) if deadline_of(each) else each for each in found]
+    return {key: mapping.decode(each) for key, each in zip(located, entries, strict=True) if each is not None}
+
+
+async def put_many(
+    mapping: StrongMap[V], items: Mapping[str, V], ttl_s: float | None, fence: Fencing | None, *, atomic: bool
+) -> None:
+    """Implement `StrongMap.put_many`."""
+    if not hasattr(items, "keys"):
+        raise InvalidArgument(f"put_many takes a dict of values by key, not a {type(items).__name__}")
+    items, written = dict(items), 0
+
+    async def commit(keys: Sequence[str]) -> None:
+        nonlocal written
+
+        async def body(txn: Transaction) -> None:
+            for key in keys:
+                txn.put(mapping, key, items[key], ttl_s=ttl_s)
+
+        await transact(mapping, await current_step(f"put_many {mapping.name}/{min(keys)}"), fence, body)
+        written += len(keys)
+
+    if atomic and items:
+        return await _in_one_commit(commit(list(items)))
+    located = sorted((mapping.locate(key, "write")[1], key) for key in items)
+    for value in items.values():
+        mapping.codec.validate(value)
+    # An execution must take the same steps when it runs again, but how much fits a commit can change.
+    size = mapping._binding().store.guarantees.max_commit_keys if current().execution is None else 1
+    try:
+        return await in_batches(mapping, located, size, commit)
+    except CoterieError as error:
+        if written:
+            error.outcome = Outcome.UNKNOWN
+            error.add_note(f"put_many had written {written} of {len(items)} entries")
+        raise
+
+
+async def _in_one_commit(committing: Awaitable[object]) -> None:
+    try:
+        await committing
+    except TooLarge as error:
+        error.hint = error.hint or "with atomic=False, the entries need not fit one commit"
+        raise
+
+
+async def read_many(read: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
+    """Read keys concurrently, so that the engine can answer many in one request."""
+    if len(keys) == 1:
+        return [await unapplied(read(keys[0]))]
+    found: list[T] = []
+    for start in range(0, len(keys), _READS_AT_ONCE):
+        found += await unapplied(asyncio.gather(*map(read, keys[start : start + _READS_AT_ONCE])))
+    return found
+
+
+async def in_batches(
+    mapping: StrongMap[Any],
+    items: Iterable[tuple[str, T]],
+    size: int,
+    commit: Callable[[Sequence[T]], Awaitable[object]],
+) -> None:
+    """Pass up to `size` items at a time to `commit`, and fewer once the engine has refused that many.
+
+    Each item comes with the key in the Store that it belongs to. A batch stays within one shard.
+    """
+    shards: dict[str, list[T]] = {}
+    for stored, item in items:
+        shards.setdefault(mapping.shard_key(stored), []).append(item)
+    for shard in shards.values():
+        done = 0
+        while batch := shard[done : done + size]:
+            try:
+                await commit(batch)
+            except TooLarge:
+                if len(batch) == 1:
+                    raise
+                size = len(batch) // 2
+            else:
+                done += len(batch)
+            await asyncio.sleep(0)  # An embedded engine may answer without letting other tasks run.
