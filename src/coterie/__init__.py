@@ -57,6 +57,7 @@ if TYPE_CHECKING:
         Sequence,
         Text,
     )
+    from .replication.maps import MergedMap
     from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
     from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
     from .runtime.secrets import Secret
@@ -88,6 +89,7 @@ else:
         "Index": "state.indexes",
         "MapCache": "state.caches",
         "StrongCounter": "state.counters",
+        "MergedMap": "replication.maps",
         "Secret": "runtime.secrets",
         "Session": "runtime.sessions",
         **dict.fromkeys(("Quota", "as_tenant"), "runtime.tenancy"),
@@ -140,6 +142,7 @@ __all__ = [
     "MapCache",
     "MapChange",
     "Mergeable",
+    "MergedMap",
     "MultiValue",
     "NotFound",
     "NotHereYet",

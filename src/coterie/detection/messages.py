@@ -61,12 +61,14 @@ class Rumor(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Where it can be reached; only with ALIVE."""
 
 
-class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LoadReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """How many calls a node is answering. Of two reports, the one with the greater `count` is newer."""
 
     id: Id
     count: Count
     load: Count
+    digest: Count = 0
+    """Changes with the version vectors of the node's replicas; 0 if it has none."""
 
 
 Rumors = Annotated[tuple[Rumor, ...], msgspec.Meta(max_length=40)]

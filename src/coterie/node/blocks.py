@@ -25,7 +25,12 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         from ..runtime.sessions import SessionBlock
 
         yield SessionBlock
-    yield from (MembershipBlock, DetectionBlock, StateBlock, LimitBlock, CoordinationBlock, ServiceBlock)
+    yield from (MembershipBlock, DetectionBlock)
+    if uses("replication"):
+        from ..replication.block import ReplicationBlock
+
+        yield ReplicationBlock
+    yield from (StateBlock, LimitBlock, CoordinationBlock, ServiceBlock)
     if uses("workflows"):
         from ..workflows import WorkflowBlock
 

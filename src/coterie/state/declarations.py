@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from .. import state
 from ..errors import InvalidConfiguration
@@ -12,6 +12,8 @@ from ..runtime.declarations import Declarations, checked_function, checked_name
 
 if TYPE_CHECKING:
     from ..codec import EncryptionKeys
+    from ..crdt import Mergeable
+    from ..replication.maps import MergedMap
     from ..runtime.rules import Who
     from .counters import StrongCounter
     from .maps import StrongMap
@@ -24,6 +26,14 @@ __all__ = ["StateDeclarations"]
 P = ParamSpec("P")
 R = TypeVar("R")
 V = TypeVar("V")
+M = TypeVar("M", bound="Mergeable")
+
+
+class _MapName:
+    """Maps of all kinds share one set of names."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
 
 
 class StateDeclarations(Declarations):
@@ -34,19 +44,51 @@ class StateDeclarations(Declarations):
         """The strong maps, by name."""
         return self.declared(state.StrongMap)
 
+    @overload
     def map(
         self,
         name: str,
         tp: type[V],
         *,
+        consistency: Literal["strong"] = "strong",
         durability: Durability = Durability.NONE,
         read: Who | None = None,
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
         split: Split | None = None,
-    ) -> StrongMap[V]:
-        """Declare a strong map of values of type `tp`.
+    ) -> StrongMap[V]: ...
+    @overload
+    def map(
+        self,
+        name: str,
+        tp: type[M],
+        *,
+        consistency: Literal["eventual", "causal"],
+        replicas: int = 0,
+        read: Who | None = None,
+        write: Who | None = None,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+    ) -> MergedMap[M]: ...
+    def map(
+        self,
+        name: str,
+        tp: type[Any],
+        *,
+        consistency: str = "strong",
+        replicas: int = 0,
+        durability: Durability = Durability.NONE,
+        read: Who | None = None,
+        write: Who | None = None,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+        split: Split | None = None,
+    ) -> StrongMap[Any] | MergedMap[Any]:
+        """Declare a map of values of type `tp`.
+
+        A strong map lives in the engine. An `eventual` or `causal` one holds a mergeable type, and lives on
+        the nodes' own disks: on all of them, or each key on `replicas` of them.
 
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
@@ -55,7 +97,22 @@ class StateDeclarations(Declarations):
         """
         self.restrict("read", name, read)
         self.restrict("write", name, write)
-        checked_name("a map", name)
+        self.declare("map", _MapName(checked_name("a map", name)))
+        if consistency != "strong":
+            from ..replication.maps import MergedMap
+
+            merged = MergedMap(
+                name, tp, consistency=consistency, replicas=replicas, encrypt=encrypt, per_tenant=per_tenant
+            )
+            if split is not None or durability > Durability.POWER_LOSS:
+                raise InvalidConfiguration(
+                    f"split and durability do not apply to the {consistency} map {name!r}",
+                    hint="replicas=N spreads it, and a write with write=2 survives the loss of a machine",
+                )
+            self.features |= {"replication", "sessions"} if consistency == "causal" else {"replication"}
+            return self.declare("map", merged)
+        if replicas:
+            raise InvalidConfiguration(f'replicas= of the map {name!r} needs consistency="eventual"')
         mapping = state.StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
         if split is not None and split not in self.declared(state.Split).values():
             raise InvalidConfiguration(f"split must be a result of this app's app.split(...), not {split!r}")

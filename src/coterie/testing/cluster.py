@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -101,10 +102,29 @@ class Cluster:
 
     async def add(self, *, zone: str = "", weight: float = 1.0) -> Node:
         """Start one more node and return it."""
+        self._started += 1
+        name, data = f"{self.app.name}-{self._started}", NodeConfig().data
+        if "replication" in self.app.features:  # Each node has a disk of its own.
+            data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
+        return await self._start(NodeConfig(name=name, zone=zone, weight=weight, data=data))
+
+    async def restart(self, node: Node) -> Node:
+        """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
+        return await self._start(node.config)
+
+    async def stop(self, index: int) -> Node:
+        """End a node as SIGTERM would: it drains, and leaves the cluster."""
+        node = self.nodes.pop(index)
+        self._lead()
+        await node.drain()
+        await node.close()
+        self.network.kill(node.name)
+        return node
+
+    async def _start(self, config: NodeConfig) -> Node:
         if self._engine is None or self._engine.store is None:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
-        self._started += 1
-        name = f"{self.app.name}-{self._started}"
+        name = config.name
         await self._open_shards()
         ports = Ports(
             clock=self._clock,
@@ -115,15 +135,7 @@ class Cluster:
             engines=(self._engine,),
             shards={url: self._store_of(name, store) for url, store in self._shards.items()},
         )
-        config = NodeConfig(
-            name=name,
-            listen="memory:0",
-            http="off",
-            lease_s=self._lease_s,
-            zone=zone,
-            weight=weight,
-            store=self.store,
-        )
+        config = replace(config, listen="memory:0", http="off", lease_s=self._lease_s, store=self.store)
         node = Node(self.app, config, ports=ports)
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
         try:

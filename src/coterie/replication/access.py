@@ -1,0 +1,265 @@
+"""`Access`: takes an operation of a merged map to the right replicas. Quorums, hints and read repair."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import AsyncGenerator, Awaitable, Iterator, Sequence
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from ..background import cancel_and_wait
+from ..context import current
+from ..crdt import EMPTY, Delta, Dot, Entries, VersionVector, merge
+from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ..runtime import Operations
+from .local import LocalReplica, Row, State
+from .log import Mutator
+from .remote import RemoteReplica
+from .roster import ReplicaState, digest_of
+
+if TYPE_CHECKING:
+    from .block import ReplicationBlock
+    from .maps import MergedMap
+
+__all__ = ["QUORUM_S", "Access"]
+
+Source: TypeAlias = LocalReplica | RemoteReplica
+
+QUORUM_S = 5.0
+_REPAIR_S = 1.0
+_MAX_FORWARDED = 128
+
+
+class Access:
+    """The binding of every merged map on a node or a caller. Keys are stored ones: `map/key`."""
+
+    def __init__(self, block: ReplicationBlock) -> None:
+        self.operations: Operations = block.runtime.operations
+        self._block = block
+        self._roster = block.roster
+        self._remotes: dict[str, RemoteReplica] = {}
+        self._forwarding = asyncio.Semaphore(_MAX_FORWARDED)
+
+    def now(self) -> float:
+        """Return the time for a write, in seconds since 1970."""
+        storage = self._block.storage
+        return self._block.runtime.ports.clock.time() if storage is None else storage.now()
+
+    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+        """Return the state of a key, merged from `quorum` replicas."""
+        name, local = mapping.log_name(key), self._block.local
+        if quorum == 1 and local is not None and not mapping.replicas:
+            log = local.log(name, strict=False)
+            return log.get(key), log.seen
+        return await _before_deadline(self._read(name, key, quorum), Outcome.NOT_APPLIED)
+
+    async def _read(self, name: str, key: str, quorum: int) -> State:
+        await self._block.refresh()
+        attempts, problems = self._attempts(name), list[str]()
+        answers: dict[Source, State] = {}
+
+        async def ask_one() -> None:
+            for source, strict in attempts:
+                if source not in answers:
+                    try:
+                        answers[source] = await source.read(name, key, strict=strict)
+                    except Unavailable as error:
+                        problems.append(error.message)
+                    else:
+                        return
+
+        if quorum == 1:
+            await ask_one()
+        else:  # One more than needed, so that a silent replica causes no delay.
+            tasks = [asyncio.create_task(ask_one()) for _ in range(quorum + 1)]
+            try:
+                while len(answers) < quorum and (running := [each for each in tasks if not each.done()]):
+                    for task in (await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED))[0]:
+                        task.result()
+            finally:
+                await cancel_and_wait(tasks)
+        if len(answers) < quorum:
+            self._block.counters.quorum_failures += quorum > 1
+            raise _too_few(
+                f"{len(answers)} of the {quorum} replicas needed to read {key!r} answered", problems
+            )
+        (entries, seen), *others = answers.values()
+        for theirs, they_saw in others:
+            entries, seen = merge(entries, seen, theirs, they_saw), seen.copy()
+            seen.join(they_saw)
+        if others and any(held != entries for held, _ in answers.values()):
+            await self._repair(name, list(answers), seen)
+        return entries, seen
+
+    async def _repair(self, name: str, sources: Sequence[Source], seen: VersionVector) -> None:
+        """Make replicas that disagree sync now. Wait for this node's, so an update sees what was read."""
+        self._block.counters.read_repairs += 1
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REPAIR_S):
+                await asyncio.gather(*(source.repair(name) for source in sources), return_exceptions=True)
+                if (local := self._block.local) is not None and local in sources:
+                    await local.log(name, strict=False).wait_for(seen)
+
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+        """Change a key on one replica, and return once `quorum` replicas have the change on disk."""
+        name, local = mapping.log_name(key), self._block.local
+        if local is not None and not mapping.replicas:
+            wait_s = _quorum_s() if quorum > 1 else 0
+            return await local.write(name, key, mutate, quorum=quorum, wait_s=wait_s, strict=False)
+        return await _before_deadline(self._write(name, key, mutate, quorum), Outcome.UNKNOWN)
+
+    async def _write(self, name: str, key: str, mutate: Mutator, quorum: int) -> State:
+        await self._block.refresh()
+        local, problems = self._block.local, list[str]()
+        async with self._forwarding:
+            for source, strict in self._attempts(name):
+                if local is not None and quorum == 1 and self._is_down(source):
+                    continue  # A hint is better than a timeout.
+                try:
+                    return await source.write(
+                        name, key, mutate, quorum=quorum, wait_s=_quorum_s(), strict=strict
+                    )
+                except Unavailable as error:
+                    if error.outcome is not Outcome.NOT_APPLIED:
+                        raise
+                    problems.append(error.message)
+        unreachable = _too_few(f"no replica of {key!r} answered", problems)
+        if local is None or quorum > 1:
+            raise unreachable
+
+        def blindly(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, entries = mutate(entries, dot)
+            if delta is None:  # Probably a removal, which would be lost without notice.
+                raise unreachable
+            return delta, entries
+
+        # Hinted hand-off: this node's own copy of the partition keeps the change until the owners have it.
+        state = await local.write(name, key, blindly, quorum=1, wait_s=0, strict=False)
+        self._block.counters.hinted_writes += 1
+        return state
+
+    async def scan(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row, None]:
+        """Yield the keys that start with `prefix`, in order."""
+        async with aclosing(_scan(await self._cover(mapping), prefix)) as rows:
+            async for row in rows:
+                yield row
+
+    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+        """Yield all keys that start with `prefix`, then None, then each key that changes.
+
+        It ends when changes may have been missed, or when partitions have moved.
+        """
+        cover, watcher = await self._cover(mapping), self._block.runtime.ports.entropy.identifier()
+        revision, polls = self._roster.revision, dict[Source, asyncio.Task[list[Row] | None]]()
+        try:
+            for source, logs in cover.items():
+                await source.subscribe(watcher, logs, prefix)
+            async with aclosing(_scan(cover, prefix)) as existing:
+                async for row in existing:
+                    yield row
+            yield None
+            while not mapping.replicas or revision == self._roster.revision:
+                polls = {each: polls.get(each) or asyncio.create_task(each.poll(watcher)) for each in cover}
+                await asyncio.wait(polls.values(), return_when=asyncio.FIRST_COMPLETED)
+                for source in [each for each, poll in polls.items() if poll.done()]:
+                    if (rows := polls.pop(source).result()) is None:
+                        return
+                    for row in rows:
+                        yield row
+                await self._block.refresh()
+        finally:
+            for source in cover:
+                source.unsubscribe(watcher)
+            await cancel_and_wait(polls.values())
+
+    async def _cover(self, mapping: MergedMap[Any]) -> dict[Source, list[str]]:
+        """Choose one replica that answers for each log of a map."""
+        if self._block.local is not None and not mapping.replicas:
+            return {self._block.local: list(mapping.logs)}
+        await self._block.refresh()
+        cover: dict[Source, list[str]] = {}
+        serving: dict[Source, list[str] | None] = {}
+        problems = []
+        for name in mapping.logs:
+            for source, strict in self._attempts(name):
+                if source not in serving:
+                    try:
+                        serving[source] = await source.serving(mapping.logs)
+                    except Unavailable as error:
+                        serving[source] = None
+                        problems.append(error.message)
+                if (served := serving[source]) is not None and (name in served or not strict):
+                    cover.setdefault(source, []).append(name)
+                    break
+            else:
+                raise _too_few(f"no replica of {name!r} answered", problems)
+        return cover
+
+    def _attempts(self, log: str) -> Iterator[tuple[Source, bool]]:
+        """Yield whom to ask for a log, and whether its copy must have caught up."""
+        names = self._roster.owners(log)
+        if "#" not in log:  # Callers spread over the nodes, and each stays with its own.
+            names = tuple(sorted(names, key=lambda name: digest_of((self._block.runtime.id, name))))
+        owners = sorted(map(self._source, names), key=lambda each: each is not self._block.local)
+        down = [each for each in owners if self._is_down(each)]
+        yield from ((each, True) for each in owners if each not in down)
+        for name, record in list(self._roster.records.items()):  # Former owners, while partitions move.
+            former = name not in names and record.state <= ReplicaState.AWAY and record.declares(log)
+            if former and not self._is_down(source := self._source(name)):
+                yield source, True
+        yield from ((each, False) for each in owners if each not in down and not self._is_down(each))
+        yield from ((each, False) for each in down)
+
+    def _source(self, name: str) -> Source:
+        if (local := self._block.local) is not None and name == local.name:
+            return local
+        records = self._roster.records
+        if name not in self._remotes or self._remotes[name].record is not records[name]:
+            self._remotes = {key: each for key, each in self._remotes.items() if key in records}
+            self._remotes[name] = RemoteReplica(records[name], self._block.messenger)
+        return self._remotes[name]
+
+    def _is_down(self, source: Source) -> bool:
+        return isinstance(source, RemoteReplica) and (source.failing or self._block.is_down(source.record))
+
+
+async def _scan(cover: dict[Source, list[str]], prefix: str) -> AsyncGenerator[Row, None]:
+    scans = [source.scan(logs, prefix) for source, logs in cover.items()]
+    heap: list[tuple[str, int, Entries]] = [("", index, EMPTY) for index in range(len(scans))]
+    try:
+        while heap:
+            key, index, entries = heapq.heappop(heap)
+            if key:
+                yield key, entries
+            if (row := await anext(scans[index], None)) is not None:
+                heapq.heappush(heap, (row[0], index, row[1]))
+    finally:
+        for scan in scans:
+            await scan.aclose()
+
+
+def _quorum_s() -> float:
+    """Return how long to wait for a quorum. The caller should learn the reason before its deadline."""
+    deadline = current().deadline
+    return (
+        QUORUM_S if deadline is None else min(QUORUM_S, 0.9 * (deadline - asyncio.get_running_loop().time()))
+    )
+
+
+async def _before_deadline(work: Awaitable[State], outcome: Outcome) -> State:
+    try:
+        async with asyncio.timeout_at(current().deadline) as timeout:
+            return await work
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+        raise DeadlineExceeded("the replicas did not answer before the deadline", outcome=outcome) from None
+
+
+def _too_few(message: str, problems: Sequence[str]) -> CoterieError:
+    return Unavailable(
+        f"{message}: {problems[0]}" if problems else message,
+        hint="`coterie maps` shows which replicas are running and reachable",
+        outcome=Outcome.NOT_APPLIED,
+    )

@@ -1,0 +1,313 @@
+"""What a node makes of eventual and causal maps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ..background import Background, cancel_and_wait, wait_at_most
+from ..codec import EncryptionKeys, record_decoder
+from ..detection import DetectionBlock
+from ..errors import Conflict, CoterieError, InvalidConfiguration, NotFound, Outcome, Unavailable
+from ..membership import Member, MembershipBlock
+from ..repeats import Repeats
+from ..runtime import Block, Runtime
+from .access import Access
+from .directories import Orphans, open_storage
+from .local import LocalReplica
+from .maps import MergedMap
+from .messenger import Counters, Messenger
+from .remote import ReplicaServer
+from .roster import IN_CAUSAL_LOG, Replica, ReplicaState, Roster
+from .storage import Storage, family_of
+from .sync import Synchronizer, exchange_rosters
+
+__all__ = ["ReplicationBlock"]
+
+_log = logging.getLogger("coterie.replication")
+_read_roster = record_decoder(tuple[str, list[Replica]], "the roster of replicas")
+
+REPLACE_AFTER_S = 300.0
+"""After this long without a sign of a node, others rebuild its partitions."""
+FORGET_AFTER_S = 3600.0
+"""After this long, nobody waits for a node that has stopped and handed off all its writes."""
+_CATCH_UP_S = 120.0
+_START_S = 2.0
+_LEAVE_S = 2.0
+_REFRESH_S = 2.0
+
+
+class ReplicationBlock(Block):
+    """Keeps this node's replicas. On a mere caller, it finds those of the nodes."""
+
+    name = "replication"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.maps: Mapping[str, MergedMap[Any]] = runtime.app.declared(MergedMap)
+        self.roster: Roster = Roster(runtime.name if runtime.node else "")
+        self.messenger: Messenger = Messenger(runtime)
+        self.counters: Counters = self.messenger.counters
+        self.storage: Storage | None = None
+        """This and the next two are None on a mere caller."""
+        self.sync: Synchronizer | None = None
+        self.local: LocalReplica | None = None
+        self._membership = runtime.block(MembershipBlock).membership
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+        self._time = asyncio.get_running_loop().time
+        self._seed = runtime.name
+        self._refreshed_at = self._started_at = float("-inf")
+        self._refreshing = asyncio.Lock()
+        self._missing_since: dict[str, float] = {}
+        self._repeats = Repeats()
+
+    async def open(self) -> None:
+        self.runtime.bindings.update(dict.fromkeys(self.maps.values(), Access(self)))
+        if not self.runtime.node or not self.maps:
+            return
+        storage = self.storage = await open_storage(self.runtime, _families(self.maps.values()))
+        self._load_roster(storage)
+        logs = [name for each in self.maps.values() for name in each.logs]
+        self.sync = Synchronizer(self.runtime, storage, self.roster, self.messenger, logs)
+        self.local = LocalReplica(self.sync, self.roster, self.counters)
+        ReplicaServer(self.local, self.messenger, storage.new_writer)
+        await self._meet(self._strangers())
+        for record in self.roster.records.values():
+            if record.id in self._membership.view.members:
+                self._check_layout(record, f"the node {record.name}")
+
+    def _load_roster(self, storage: Storage) -> None:
+        if "roster" not in storage.meta:
+            return
+        name, records = _read_roster(storage.meta["roster"])
+        self.roster.merge(records)
+        former = next(record for record in records if record.name == name)
+        self._check_layout(former, str(storage.directory))
+        if not self.runtime.config.name and name != self.runtime.name:
+            self._seed = former.seed
+            self.roster.mark(name, ReplicaState.FORGOTTEN)  # This node has all its data.
+
+    def _check_layout(self, other: Replica, where: str) -> None:
+        for name, each in self.maps.items():
+            ours, theirs = _layout(each.layout), _layout(other.maps.get(name, each.layout))
+            if ours != theirs:
+                raise InvalidConfiguration(
+                    f"the map {name!r} is declared as {ours}, but {where} has it as {theirs}",
+                    hint="restore the declaration; to change it, declare a new map and copy the values over",
+                )
+
+    async def run(self) -> None:
+        if self.storage is None or self.sync is None:
+            return
+        runtime, storage, sync = self.runtime, self.storage, self.sync
+        maps = {name: each.layout for name, each in self.maps.items()}
+        me = Replica(runtime.name, runtime.id, runtime.address, self._seed, maps, runtime.config.zone)
+        self.roster.on_change, self._started_at = sync.follow_roster, self._time()
+        self.roster.announce(msgspec.structs.replace(me, started=int(runtime.ports.clock.time())))
+        self.messenger.serve("roster", list[Replica], self._answer_roster)
+        sync.wake()
+        period_s = runtime.config.gossip_s or 0.5
+        self._repeat("anti-entropy", period_s, partial(self._run_round, sync))
+        self._repeat("looking for replicas", 2 * period_s, lambda: self._meet(self._strangers()))
+        self._repeat("maintaining the replica", 1, partial(self._maintain, storage, sync))
+        self._repeat("adopting unused replicas", 5, Orphans(runtime, storage).adopt)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_START_S):
+                await self._meet(self._strangers())
+                await sync.settle(pushed=False)
+                while self._behind():
+                    await wait_at_most(sync.progress, 0.02)
+        await self._save_roster()
+
+    def _repeat(self, name: str, period_s: float, work: Callable[[], Awaitable[object]]) -> None:
+        async def repeat() -> None:
+            while True:
+                await work()
+                await asyncio.sleep(period_s)
+
+        self._background.run(name, repeat)
+
+    async def _run_round(self, sync: Synchronizer) -> None:
+        if (detector := self.runtime.block(DetectionBlock).detector) is not None:
+            detector.gossip.loads.digest = sync.digest()
+        sync.run_round(detector.gossip.loads.digest_of if detector else lambda _id: 0)
+        if (rival := self.roster.rival) is not None:
+            if rival.id != self.runtime.id and self._repeats.admit(rival.id, self._time()):
+                _log.warning(
+                    "a replica at %s has or had this node's name: names must be unique", rival.address
+                )
+            self.roster.announce(self.roster.records[self.roster.me])
+        self._give_up_on_missing(sync)
+
+    def _give_up_on_missing(self, sync: Synchronizer) -> None:
+        """Only members do this: a node that is cut off must not conclude that it is the last."""
+        membership, now = self._membership, self._time()
+        self._missing_since = {
+            name: self._missing_since.get(name, now)
+            for name, peer in sync.peers.items()
+            if membership.joined and not peer.reachable and peer.record.id not in membership.view.members
+        }
+        for name, since in self._missing_since.items():
+            state = self.roster.records[name].state
+            if state is ReplicaState.ACTIVE and now - since > REPLACE_AFTER_S:
+                _log.warning("%s is gone; if it will not return, run `coterie maps forget` for it", name)
+                self.roster.mark(name, ReplicaState.AWAY)
+            elif state is ReplicaState.STOPPED and now - since > FORGET_AFTER_S:
+                self.roster.mark(name, ReplicaState.FORGOTTEN)
+
+    async def _maintain(self, storage: Storage, sync: Synchronizer) -> None:
+        if self.local is not None:
+            self.local.expire()
+        await self._save_roster()
+        await storage.maintain()
+        for log in list(storage.logs.values()):
+            # A node that is stopping keeps its copies: it will probably be back soon.
+            if self.roster.records[self.roster.me].state is ReplicaState.ACTIVE and sync.handed_off(log):
+                await log.drop(partial(sync.handed_off, log))
+                self.counters.handoffs += not log.seen
+
+    async def _save_roster(self) -> None:
+        if self.storage is not None:
+            saved = msgspec.msgpack.encode((self.roster.me, list(self.roster.records.values())))
+            with suppress(CoterieError):  # A node with a full disk still serves reads.
+                await self.storage.put_meta("roster", saved)
+
+    async def _answer_roster(self, records: list[Replica]) -> list[Replica]:
+        self.roster.merge(records)
+        await self._save_roster()
+        return list(self.roster.records.values())
+
+    def _strangers(self) -> list[Member]:
+        """Return the members that the roster does not list under their names."""
+        ids = {record.id for record in self.roster.records.values()}
+        members = self._membership.view.members.values()
+        return [each for each in members if each.id not in ids and each.name != self.roster.me]
+
+    async def _meet(self, nodes: Iterable[Member | Replica]) -> bool:
+        """Exchange rosters with `nodes`. Return as soon as one has answered, or False if none does."""
+        tasks = [asyncio.create_task(exchange_rosters(self.messenger, self.roster, node)) for node in nodes]
+        try:
+            for task in asyncio.as_completed(tasks):
+                with suppress(CoterieError):
+                    await task
+                    return True
+            return False
+        finally:
+            await cancel_and_wait(tasks)
+
+    def _contacts(self) -> list[Member | Replica]:
+        known = [each for each in self.roster.records.values() if each.state is ReplicaState.ACTIVE]
+        return [*known, *self._strangers()]
+
+    async def refresh(self) -> None:
+        """On a mere caller, ask the nodes for the roster unless it is recent."""
+        if self.sync is None and self._time() > self._refreshed_at + _REFRESH_S:
+            asked = self._time()
+            async with self._refreshing:
+                if self._refreshed_at < asked:
+                    await self._meet(self._contacts())
+                    self._refreshed_at = self._time()
+                    self.messenger.channels.retain(each.address for each in self._contacts())
+
+    def is_down(self, record: Replica) -> bool:
+        """Return whether a request to a replica would probably fail."""
+        if self.sync is None:
+            return record.id not in self._membership.view.members
+        return record.name in self.sync.peers and self.sync.peers[record.name].failures > 0
+
+    async def replicas(self) -> list[Replica]:
+        """Return the nodes that keep replicas, including those that are cut off or stopped."""
+        await self.refresh()
+        records = sorted(self.roster.records.items())
+        return [record for _, record in records if record.state is not ReplicaState.FORGOTTEN]
+
+    async def forget(self, name: str) -> None:
+        """Stop waiting for a node, and rebuild its partitions elsewhere. If it returns, it joins again.
+
+        Raises `NotFound`, `Conflict` if the node is running, and `Unavailable` if no node answers.
+        """
+        if self.sync is None and not await self._meet(self._contacts()):
+            raise Unavailable("no node with replicas answered", hint="start one", outcome=Outcome.NOT_APPLIED)
+        if name not in self.roster.records:
+            known = ", ".join(record.name for record in await self.replicas())
+            raise NotFound(f"there is no replica called {name!r}", hint=f"there are: {known}")
+        if name == self.roster.me or await self._meet([self.roster.records[name]]):
+            raise Conflict(f"{name} is running, so it would join again at once", hint="stop it first")
+        self.roster.mark(name, ReplicaState.FORGOTTEN)
+        await self._save_roster()
+        if self.sync is None and not await self._meet(self._contacts()):
+            raise Unavailable(f"no node confirmed that {name} is forgotten", hint="try again")
+
+    def _behind(self) -> bool:
+        """Return whether a peer that answers has changes that this node has lacked since it started."""
+        sync, roster = self.sync, self.roster
+        owned = [log for each in self.maps.values() for log in each.logs if roster.me in roster.owners(log)]
+        return sync is not None and not all(list(map(sync.serves, owned)))
+
+    def not_ready(self) -> Iterable[str]:
+        if self._time() < self._started_at + _CATCH_UP_S:
+            if self._behind():
+                yield "the node's replicas are still catching up with its peers"
+            else:
+                self._started_at = float("-inf")
+
+    async def retire(self) -> None:
+        """Hand partitions to their next owners while this node can still serve them."""
+        if any(each.replicas for each in self.maps.values()):
+            await self._hand_off(ReplicaState.AWAY, self.runtime.config.drain_s / 2)
+
+    async def drain(self, timeout_s: float) -> None:
+        await self._hand_off(ReplicaState.ACTIVE, timeout_s)
+
+    async def leave(self) -> None:
+        if self.storage is None or self.sync is None or self.roster.me not in self.roster.records:
+            return
+        await self._hand_off(ReplicaState.AWAY, _LEAVE_S)
+        peers, logs = self.sync.peers.values(), self.storage.logs.values()
+        if all(not log.seen or any(not peer.lacks(log) for peer in peers) for log in logs):
+            await self._hand_off(ReplicaState.STOPPED, _LEAVE_S / 2)
+        elif any(peer.record.state is ReplicaState.ACTIVE for peer in peers):
+            _log.warning("some writes are only in %s: start a node on it again", self.storage.directory)
+        await self._save_roster()
+
+    async def _hand_off(self, state: ReplicaState, timeout_s: float) -> None:
+        """Tell the peers of `state`, and send them all that they lack."""
+        if self.sync is not None and (me := self.roster.records.get(self.roster.me)):
+            if me.state < state:
+                self.roster.mark(me.name, state)
+            self.sync.wake()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self.sync.settle(pushed=True)
+
+    async def close(self) -> None:
+        self.roster.on_change = lambda: None
+        await self._background.stop()
+        if self.sync is not None:
+            await self.sync.close()
+        await self.messenger.channels.close()
+        if self.storage is not None:
+            await self.storage.close()
+
+
+def _layout(replicas: int) -> str:
+    if replicas == IN_CAUSAL_LOG:
+        return "causal"
+    return "eventual with replicas=N" if replicas else "eventual on every node"
+
+
+def _families(maps: Iterable[MergedMap[Any]]) -> dict[str, EncryptionKeys | None]:
+    families: dict[str, EncryptionKeys | None] = {}
+    for each in maps:
+        if families.setdefault(family_of(each.logs[0]), each.encrypt) is not each.encrypt:
+            raise InvalidConfiguration(
+                f"the causal map {each.name!r} is not encrypted like the other causal maps",
+                hint="they are stored together: pass the same encrypt= to all of them",
+            )
+    return families

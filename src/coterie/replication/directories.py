@@ -1,0 +1,88 @@
+"""Where a node keeps its replica, and what becomes of the replicas that stopped nodes have left beside it."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from ..codec import EncryptionKeys
+from ..errors import AlreadyExists, CorruptData
+from ..runtime import NodeConfig, Runtime
+from .storage import Storage, is_in_use
+
+__all__ = ["Orphans", "open_storage", "replicas_directory"]
+
+_log = logging.getLogger("coterie.replication")
+
+
+def replicas_directory(app: str, config: NodeConfig) -> Path:
+    """Return the directory that holds one directory for each node on this machine."""
+    return Path(config.data, f"{app}.replicas").absolute()
+
+
+async def open_storage(runtime: Runtime, families: Mapping[str, EncryptionKeys | None]) -> Storage:
+    """Open the directory of the node's name. A node without a name takes the first free `unnamed-N`."""
+    root, name = replicas_directory(runtime.app.name, runtime.config), runtime.config.name
+    numbers = itertools.count(1)
+    while True:
+        folder = f"_{name}" if name.startswith(".") else name or f"unnamed-{next(numbers)}"
+        storage = Storage(
+            root / folder, families, entropy=runtime.ports.entropy, now=runtime.ports.clock.time
+        )
+        try:
+            await storage.open()
+        except BaseException as error:
+            await storage.close()
+            if name or not isinstance(error, AlreadyExists):
+                raise
+        else:
+            return storage
+
+
+class Orphans:
+    """Merges the replicas beside this one that no node uses, so that their writes are not stranded.
+
+    They are left when a node gets another name, or when fewer nodes start than were killed. Their files stay
+    as they are.
+    """
+
+    def __init__(self, runtime: Runtime, storage: Storage) -> None:
+        self._entropy = runtime.ports.entropy
+        self._storage = storage
+        self._unused: dict[Path, bytes] = {}
+
+    async def adopt(self) -> None:
+        """Merge each replica that has been unused since the last call, unless it was merged before."""
+        storage, before = self._storage, self._unused
+        self._unused = dict(self._find())
+        for directory, files in self._unused.items():
+            key = f"adopted/{directory.name}"
+            if before.get(directory) == files and storage.meta.get(key) != files:
+                await self._merge(directory)
+                await storage.put_meta(key, files)
+
+    def _find(self) -> Iterator[tuple[Path, bytes]]:
+        own = self._storage.directory
+        for directory in sorted(own.parent.iterdir()):
+            if directory != own and (directory / "lock").exists() and not is_in_use(directory):
+                files = sorted((each.name, each.stat().st_size) for each in directory.iterdir())
+                yield directory, repr(files).encode()
+
+    async def _merge(self, directory: Path) -> None:
+        storage = self._storage
+        orphan = Storage(directory, storage.families, entropy=self._entropy, now=storage.now)
+        try:
+            await orphan.load()
+        except (CorruptData, OSError) as error:
+            _log.warning("the unused replica in %s was not merged: %s", directory, error)
+            return
+        finally:
+            await orphan.close()
+        if is_in_use(directory):  # Its node has started meanwhile.
+            return
+        for name, log in orphan.logs.items():
+            if name in storage.logs and not storage.log(name).seen.dominates(log.seen):
+                _log.info("merging %s from the unused replica in %s", name, directory)
+                await storage.log(name).join(log.table, log.seen)
