@@ -20,6 +20,7 @@ from .codec import EncryptionKeys
 from .context import Principal
 from .errors import (
     AlreadyExists,
+    CallCycle,
     Cancelled,
     Conflict,
     CoterieError,
@@ -44,6 +45,7 @@ from .ports import SqlConnection
 from .version import __version__ as __version__
 
 if TYPE_CHECKING:
+    from .actors import Actor, reentrant
     from .coordination import JobPolicy, Lease, Tick
     from .crdt import (
         AddWinsSet,
@@ -90,6 +92,7 @@ else:
         "MapCache": "state.caches",
         "StrongCounter": "state.counters",
         "MergedMap": "replication.maps",
+        **dict.fromkeys(("Actor", "reentrant"), "actors"),
         "Secret": "runtime.secrets",
         "Session": "runtime.sessions",
         **dict.fromkeys(("Quota", "as_tenant"), "runtime.tenancy"),
@@ -119,6 +122,9 @@ __all__ = [
     "AddWinsSet",
     "AlreadyExists",
     "App",
+    "Actor",
+    "reentrant",
+    "CallCycle",
     "Cancelled",
     "Conflict",
     "CoterieError",

@@ -75,6 +75,12 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     request_id: str | None = None
     """The `X-Request-Id` of the HTTP request that led to the call, if it had one."""
 
+    message: str | None = None
+    """Identifies a message to an actor, in all attempts to deliver it."""
+
+    callers: tuple[str, ...] = ()
+    """The turns of actors that wait for this call, outermost first."""
+
     wants_causal: bool = False
     """Whether the answer should carry the causal context back. Older nodes do not pass this field on."""
 

@@ -14,6 +14,7 @@ from typing import ClassVar
 
 __all__ = [
     "AlreadyExists",
+    "CallCycle",
     "Cancelled",
     "Conflict",
     "CorruptData",
@@ -143,6 +144,12 @@ class KeyReused(Conflict):
     """The idempotency key belongs to a call of the same method with other arguments."""
 
     code = "key_reused"
+
+
+class CallCycle(Conflict):
+    """Actors that call each other would wait forever, so this call was refused."""
+
+    code = "call_cycle"
 
 
 class Diverged(CoterieError):

@@ -93,6 +93,14 @@ CHECKS: Mapping[str, Check] = {
         "warning", "topics", "coterie topics dead-letters show TARGET {0}",
         "These events stay unhandled until you replay them. Other events are not held up.",
     ),
+    "reminders_failing": Check(
+        "warning", "services", "coterie actors reminders TARGET --failing",
+        "They are retried at least every five minutes, until they succeed or you cancel them.",
+    ),
+    "hot_actor": Check(
+        "warning", "services", "coterie actors TARGET",
+        "An actor handles one message at a time, so more nodes do not help. Spread its work over more keys.",
+    ),
     "lag": Check(
         "warning", "topics", "coterie topics TARGET {0}",
         "Its events take effect late, and are lost if retention deletes them first. Look for a failing or "

@@ -260,6 +260,15 @@ def _topics(facts: Facts) -> Iterator[Finding]:
             yield finding("lag", f"The group {each.group} is {behind} on {topic}{trend}", topic, each.group)
 
 
+def _actors(facts: Facts) -> Iterator[Finding]:
+    for member, node in facts.nodes.items():
+        name, status = member.name, node.blocks.get("actors", {})
+        if failing := status.get("failing_reminders"):
+            yield finding("reminders_failing", f"{name} has {counted(failing, 'failing reminder')}", name)
+        if hot := status.get("hot"):
+            yield finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name)
+
+
 def _transactions(facts: Facts) -> Iterator[Finding]:
     for id_, each in facts.transactions.items():
         if each.error or facts.now - each.began >= _IN_DOUBT_S:
@@ -293,7 +302,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies),
-    *(_locks, _jobs, _workflows, _topics, _transactions, _splits, _logs),
+    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _logs),
 )
 
 

@@ -10,6 +10,7 @@ from ..codec import type_name
 from ..errors import InvalidArgument
 from ..runtime import Runtime
 from ..state import StrongMap
+from .cluster import ask_all
 from .registry import action, find, query
 from .values import Limit, for_tenant, json_of, shown
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING
 
+from ..actors.declarations import ActorDeclarations
 from ..coordination.declarations import CoordinationDeclarations
 from ..resilience.declarations import LimitDeclarations
 from ..services.declarations import ServiceDeclarations
@@ -21,6 +22,7 @@ __all__ = ["App"]
 
 
 class App(
+    ActorDeclarations,
     ServiceDeclarations,
     StateDeclarations,
     CoordinationDeclarations,

@@ -46,6 +46,7 @@ _COMMANDS = {
     "jobs": ("jobs", "Show what is scheduled: when it is due, who runs it, and what became of it."),
     "workflows": ("workflows", "Show the runs of workflows, and cancel them or let them go on."),
     "topics": ("topics", "Show topics and who reads them; publish, read, and replay dead letters."),
+    "actors": ("actors", "Show where actors live, which are hot, and their reminders."),
     "in-doubt": ("in_doubt", "Show transactions over several databases that have yet to end."),
     "check": ("check", "Show whether a new version can run beside the old one."),
     "check-history": ("check_history", "Check a recorded history against a model."),

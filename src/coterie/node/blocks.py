@@ -39,3 +39,7 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         from ..topics import TopicBlock
 
         yield TopicBlock
+    if uses("actors"):
+        from ..actors.block import ActorBlock
+
+        yield ActorBlock

@@ -43,6 +43,7 @@ Kind: TypeAlias = Literal[
     "lead",  # the function of a leader runs; subject: the lease
     "publish",  # events are published outside a transaction; subject: the `Publication`
     "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
+    "message",  # an actor handles a call, a reminder or a timer, until it is saved; subject: the `Turn`
     "dead_letter",  # a group gives an event up; subject: the `Delivery`
 ]
 KINDS: frozenset[Kind] = frozenset(get_args(Kind))

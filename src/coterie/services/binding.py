@@ -25,7 +25,7 @@ from .registry import ErrorRegistry
 from .remote import FAIR_S, Directory, Pending, Remote
 from .spec import MethodSpec, ServiceSpec
 
-__all__ = ["Directory", "ServiceBinding"]
+__all__ = ["Directory", "ServiceBinding", "callee"]
 
 
 class ServiceBinding:
@@ -55,7 +55,7 @@ class ServiceBinding:
         self._errors = errors
         self._entropy = entropy
         self._patience_s = patience_s
-        self._plans: dict[str, MethodPlan] = plans.build()
+        self.plans: dict[str, MethodPlan] = plans.build()
         self._remote = Remote(
             spec.name, directory=directory, channels=channels, errors=errors, entropy=entropy
         )
@@ -70,14 +70,12 @@ class ServiceBinding:
 
     def tripped(self) -> list[tuple[str, str, str]]:
         """Return the method, address and state of each breaker that is not closed."""
-        return [
-            (plan.method.target, *each) for plan in self._plans.values() for each in plan.router.tripped()
-        ]
+        return [(plan.method.target, *each) for plan in self.plans.values() for each in plan.router.tripped()]
 
     def host(self, dispatcher: Dispatcher) -> None:
         """Let `dispatcher` answer the calls from now on, in process."""
         self._dispatcher = dispatcher
-        for plan in self._plans.values():
+        for plan in self.plans.values():
             plan.managed = True
 
     async def call(  # noqa: C901, PLR0912 - each function call would make every call slower
@@ -94,7 +92,7 @@ class ServiceBinding:
         """
         # This runs for each call. So it makes what only a failure needs when there is one, and counts a
         # quick success by a mere addition.
-        plan, time = self._plans[method.name], self._time
+        plan, time = self.plans[method.name], self._time
         now = time()
         if until is None:
             timeout_s = plan.timeout_s
@@ -150,7 +148,7 @@ class ServiceBinding:
     ) -> Any:
         """Call `method` on several nodes, this one like any other, and return what enough agree on."""
         quorum.check(method)
-        now, plan, remote = self._time(), self._plans[method.name], self._remote
+        now, plan, remote = self._time(), self.plans[method.name], self._remote
         deadline = now + plan.timeout_s if here.deadline is None else min(here.deadline, now + plan.timeout_s)
         if deadline <= now:
             raise too_late(method, Outcome.NOT_APPLIED)
@@ -211,7 +209,7 @@ class ServiceBinding:
                 async for item in items:
                     yield item
             return
-        plan, remote = self._plans[method.name], self._remote
+        plan, remote = self.plans[method.name], self._remote
         deadline = math.inf if here.deadline is None else here.deadline
         pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
         while True:
@@ -254,7 +252,7 @@ class ServiceBinding:
         metadata = _outgoing(here)
         if method.keeps_replies and (key := _key_for(method, here)) is not None:
             metadata = _keyed(metadata, key)
-        inner = _callee(here, deadline, metadata)
+        inner = callee(here, deadline, metadata)
         token = CURRENT.set(inner)
         try:
             hosted, arguments = dispatcher.accept(*sent)
@@ -274,7 +272,7 @@ class ServiceBinding:
     ) -> AsyncGenerator[Any, None]:
         dispatcher = self._dispatcher
         assert dispatcher is not None  # noqa: S101 - the callers have looked
-        inner = _callee(here, here.deadline, _outgoing(here))
+        inner = callee(here, here.deadline, _outgoing(here))
         try:
             hosted, arguments = dispatcher.accept(*sent, streaming=True)
             items = dispatcher.iterate(hosted, arguments, inner, hosted.encode, until=here.deadline)
@@ -288,7 +286,7 @@ class ServiceBinding:
             raise received from error
 
 
-def _callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
+def callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
     """Return the call that a method in this process serves. If it is not sampled, it starts no traces."""
     inner = Call(here.node, here.bindings, deadline, metadata)
     inner.session = here.session

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from .instances import Instances
     from .spec import Admission, ServiceSpec
 
-__all__ = ["ServiceDeclarations"]
+__all__ = ["ServiceDeclarations", "check_class", "rule_of"]
 
 S = TypeVar("S")
 E = TypeVar("E", bound=type[Exception])
@@ -103,12 +103,14 @@ class ServiceDeclarations(Declarations):
         """
 
         def declare(cls: type[S]) -> type[S]:
+            if hasattr(cls, "__coterie_client__"):
+                raise InvalidConfiguration(f"{cls.__name__} is an actor", hint="declare it with @app.actor")
             spec = services.describe(cls, name, policy=policy, limit=limit, queue=queue)
             checked_name("a service", spec.name)
-            _check_class(cls)
+            check_class(cls, "service")
             self.declare("service", spec)
             for method in spec.methods.values():
-                self.restrict("call", method.target, _rule_of(cls, method.name) or allow)
+                self.restrict("call", method.target, rule_of(cls, method.name) or allow)
             if export:
                 self._export(spec, _as_tuple(export))
             return cls
@@ -146,7 +148,12 @@ class ServiceDeclarations(Declarations):
         For a service that another app exports, give that `app` and the `version` that this code was written
         for. If the apps share no engine, `at` has the addresses of its nodes, `HOST:PORT`. `identity` is a
         pattern for their certificates; by default `spiffe://OUR-TRUST-DOMAIN/app/APP/node/*`.
+
+        For an actor, call `for_key(key)` on the client. It takes no option but `policy`.
         """
+        if (of_actor := getattr(cls, "__coterie_client__", None)) is not None:
+            routed = any((balancer, key, app, version, at, identity))
+            return cast("S", of_actor(self, policy=policy, routed=routed))
         from .contracts import Provider
 
         provider = (
@@ -194,7 +201,7 @@ def _as_tuple(given: Any) -> tuple[str, ...]:
     return tuple(given) if isinstance(given, list | tuple) else (given,)
 
 
-def _rule_of(cls: type[Any], name: str) -> Rule | None:
+def rule_of(cls: type[Any], name: str) -> Rule | None:
     """Return the `@allow` of a method, or else of the method that it overrides."""
     for base in cls.__mro__:
         marked = inspect.unwrap(vars(base).get(name, object), stop=lambda f: hasattr(f, "__coterie_allow__"))
@@ -203,17 +210,17 @@ def _rule_of(cls: type[Any], name: str) -> Rule | None:
     return None
 
 
-def _check_class(cls: type[Any]) -> None:
+def check_class(cls: type[Any], what: str) -> None:
     """Raise `InvalidConfiguration` unless a node can make an instance of the class without arguments."""
     if inspect.isabstract(cls):
         missing = ", ".join(sorted(cls.__abstractmethods__))
-        raise InvalidConfiguration(f"the service {cls.__name__} is abstract: it lacks {missing}")
+        raise InvalidConfiguration(f"the {what} {cls.__name__} is abstract: it lacks {missing}")
     try:
         inspect.signature(cls).bind()
     except TypeError as error:
         raise InvalidConfiguration(
-            f"the service {cls.__name__} is made without arguments, and cannot be: {error}",
-            hint="give them defaults; what it needs to open, it can open in __aenter__",
+            f"the {what} {cls.__name__} is made without arguments, and cannot be: {error}",
+            hint="give them defaults; a service opens what it needs in __aenter__, an actor in on_activate",
         ) from None
     except ValueError:
         return  # The class has no signature to check.

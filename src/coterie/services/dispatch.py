@@ -120,6 +120,7 @@ class Dispatcher:
         self._methods: dict[str, Hosted] = {}
         for spec in specs.values():
             self._host(spec, instances[spec.name], admissions or Admissions())
+        self._forwards: dict[MethodSpec, Callable[..., Any]] = {}
         self._unary: dict[str, Accepted] = {}
         self._streams: dict[str, Accepted] = {}
         self.cutoff: StreamCutoff = StreamCutoff()
@@ -138,6 +139,12 @@ class Dispatcher:
         limiter = Limiter(admission.limit, admission.queue, name=f"{name} on {self._node}")
         self.limiters[name] = limiter
         return (limiter,)
+
+    def delegate(self, method: MethodSpec, receive: Callable[..., Any], forward: Callable[..., Any]) -> None:
+        """Let `receive` answer a method with its encoded reply. `invoke` passes its calls to `forward`."""
+        hosted = self._methods[method.target]
+        hosted.call, hosted.encode, hosted.keeps_replies = receive, bytes, False
+        self._forwards[method] = forward
 
     def handlers(self) -> Handlers:
         """Return the functions that a listener of the wire calls."""
@@ -289,6 +296,8 @@ class Dispatcher:
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata, session=session)
         run = partial(self.run, self._methods[method.target], _astuple(arguments), here, _unchanged)
+        if method in self._forwards:
+            run = partial(self._forwards[method], method, _astuple(arguments), here)
         work = self._spans.serve(run, method, here, "internal")
         return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
 

@@ -43,6 +43,7 @@ __all__ = [
     "ServiceSpec",
     "admission_of",
     "describe",
+    "describe_method",
     "names_in",
 ]
 
@@ -316,7 +317,7 @@ def describe(
             continue
         function = method_of(cls, attribute)
         if function is not None:
-            methods[attribute] = _describe_method(service, attribute, function, typevars_of(cls, attribute))
+            methods[attribute] = describe_method(service, attribute, function, typevars_of(cls, attribute))
     if not methods:
         raise InvalidConfiguration(
             f"the service {service} has no public method",
@@ -345,7 +346,8 @@ def admission_of(
     return None
 
 
-def _describe_method(service: str, name: str, function: Any, typevars: dict[Any, Any]) -> MethodSpec:
+def describe_method(service: str, name: str, function: Any, typevars: dict[Any, Any]) -> MethodSpec:
+    """Return the description of one method; raise as `describe` does."""
     where = f"{service}.{name}"
     streaming = inspect.isasyncgenfunction(function)
     if not streaming and not inspect.iscoroutinefunction(function):

@@ -23,7 +23,7 @@ from ..codec import record_decoder
 from ..errors import Conflict, LeaseLost
 from ..membership import Member, MembershipBlock, MemberState
 from ..ports.store import ABSENT, Batch, Check, Commit, Fence, Put, version_of
-from ..runtime import Runtime, follow
+from ..runtime import Runtime, StoreLease, follow
 from .events import encode
 from .failover import Failover
 from .keys import Keys
@@ -76,18 +76,19 @@ class Unit(msgspec.Struct, frozen=True, eq=False):
 class Ownership:
     """The right of this node to work on a partition."""
 
-    def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: int) -> None:
+    def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: StoreLease) -> None:
         self.groups: Groups = groups
         self.unit: str = unit.name
         self.partition: int = partition
         self.version: int = version
         """The generation."""
+        self.lease: StoreLease = lease
         self.in_doubt: bool = False
         """Whether a commit of this generation got no answer, and so may still arrive."""
         self.ended: bool = False
         self.key: str = groups.keys.owner(unit.name, partition)
         self._store = groups.runtime.ports.store
-        self._put = Put(self.key, groups.runtime.id.encode(), lease)
+        self._put = Put(self.key, groups.runtime.id.encode(), lease.id)
         self._renewing = asyncio.Lock()
         self.worker: Worker = unit.work(self)
         self.leaving: bool = False
@@ -103,8 +104,8 @@ class Ownership:
         """None: the check is enough."""
         return ()
 
-    async def commit(self, commit: Commit) -> None:
-        """Make a commit; raise `Replaced` if this node no longer owns the partition.
+    async def commit(self, commit: Commit) -> int:
+        """Make a commit and return its revision; raise `Replaced` if this node no longer owns the partition.
 
         An earlier one whose outcome is unknown cannot take effect after this one.
         """
@@ -112,8 +113,9 @@ class Ownership:
             await self.settle()
             generation = self.version
             try:
-                await self._store.commit(msgspec.structs.replace(commit, checks=commit.checks + self.checks))
-                return
+                return await self._store.commit(
+                    msgspec.structs.replace(commit, checks=commit.checks + self.checks)
+                )
             except Conflict:
                 await self.verify()
                 if self.version == generation:  # One of the caller's own checks has failed.
@@ -172,12 +174,13 @@ class Groups:
         self._assigned: dict[str, frozenset[int]] = {}
         self._assistants: dict[str, Sequence[str]] = {}
 
-    async def start(self) -> None:
-        """Begin to take partitions."""
+    async def start(self, *, early_failover: bool = True) -> None:
+        """Begin to take partitions. Without `early_failover`, a crashed node keeps its own for its lease."""
         self._background.run("the plans of groups", self._follow)
         self._background.run("planning of groups", self._plan)
         self._background.run("the partitions of this node", self._take)
-        self._membership.directory.on_suspicion.append(self._suspect)
+        if early_failover:
+            self._membership.directory.on_suspicion.append(self._suspect)
 
     def _suspect(self, id_: str) -> None:
         if not self.leaving:
@@ -340,7 +343,7 @@ class Groups:
             version = await self.runtime.ports.store.commit(Commit((put,), (), (check,)))
         except (Conflict, LeaseLost):  # The watch is about to say why.
             return
-        ownership = self.owned[key] = Ownership(self, unit, partition, version, lease.id)
+        ownership = self.owned[key] = Ownership(self, unit, partition, version, lease)
         self._to_take.set()  # The plan may have changed meanwhile.
         task = self._tasks[key] = self._background.run(
             f"partition {partition} of {unit.name}", self._until_replaced(ownership)

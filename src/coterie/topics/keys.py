@@ -26,10 +26,10 @@ INBOX = "-inbox"
 
 
 class Keys:
-    """The keys of the topics of an app."""
+    """The keys of the topics of an app. Another `block` can use those of groups for its partitions."""
 
-    def __init__(self, app: str) -> None:
-        self.all: str = f"{app}/topic/"
+    def __init__(self, app: str, block: str = "topic") -> None:
+        self.all: str = f"{app}/{block}/"
         self.groups: str = f"{self.all}group/"
         self.plans: str = f"{self.groups}plan/"
         self.owners: str = f"{self.groups}owner/"

@@ -186,7 +186,7 @@ async def test_a_large_item_arrives_and_one_above_the_limit_does_not(far: Place)
 def half_open(place: Place) -> Breaker:
     """Return the breaker of the only endpoint, which has failed some time ago and may be tried again."""
     binding = place.bindings[place.spec(Source)]
-    router = binding._plans["count"].router
+    router = binding.plans["count"].router
     router.update(place.directory.serving["Source"], 0.0)
     breaker: Breaker = router.only.breaker
     breaker._open(0.0, 0.001)

@@ -57,6 +57,8 @@ async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:
 class FaultyCluster(Cluster):
     """Asks `fault` about each write: by the keys that it puts or deletes, or `append` and a topic."""
 
+    block = "/topic/"
+
     def __init__(self, app: App, nodes: int = 1, lease_s: float = 1.0) -> None:
         super().__init__(app, nodes=nodes, lease_s=lease_s)
         self.fault: Callable[[str], Fault | None] = lambda _: None
@@ -131,7 +133,9 @@ class _Store:
         await self._thaw()
         what = " ".join((*(put.key for put in commit.puts), *commit.deletes))
         apply = partial(self._inner.commit, commit)
-        return await (self._cluster.write(self._node, what, apply) if "/topic/" in what else apply())
+        return await (
+            self._cluster.write(self._node, what, apply) if self._cluster.block in what else apply()
+        )
 
     async def watch(self, prefix: str) -> Any:
         async with self._inner.watch(prefix) as batches:

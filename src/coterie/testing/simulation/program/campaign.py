@@ -47,6 +47,8 @@ class Progress:
     """Runs of workflows, by what became of them."""
     events: int = 0
     """How many events the consumer groups have handled or dead-lettered."""
+    messages: int = 0
+    """How many answers of actors were checked."""
     undrained: Counter[str] = field(default_factory=Counter)
     """In how many universes each group could not be checked for lost events."""
     looks: int = 0
@@ -84,6 +86,7 @@ class Progress:
             self.workflows.update(result.value["workflows"])
             self.looks += result.value["looks"]
             self.events += result.value["events"]
+            self.messages += result.value["messages"]
             self.undrained.update(result.value["undrained"])
             self.not_judged.update(result.value["not_judged"])
 

@@ -29,6 +29,7 @@ from .broken import Broken
 from .clients import Client, raise_failure
 from .events import EventLedger
 from .judge import judge
+from .judge_actors import ActorJudge
 from .judge_rates import not_judged
 from .judge_topics import judge_topics
 from .notebook import Notebook
@@ -84,10 +85,13 @@ class Stage:
         self.engine.memory.store.follow(self._changes)
         store = self.engine.memory.store
         store.follow(Schedules(store, app.name, self.notebook))
-        for journal in ("reply/~", "journal/", "workflow/log/", "topic/done/"):
+        for journal in ("reply/~", "journal/", "workflow/log/", "topic/done/", "actor/step/"):
             store.follow(Journal(store, f"{app.name}/{journal}", self.notebook))
         self.events: EventLedger = EventLedger(store, app.name, self.notebook)
         store.follow(self.events)
+        self.actors: ActorJudge = ActorJudge(store, self.notebook)
+        if "actors" in app.features:
+            store.follow(self.actors)
 
     @property
     def changes(self) -> int:
@@ -99,7 +103,7 @@ class Stage:
         gate = self.gate if client else None
         return Watch(
             lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
-            [*recorders(host, self.notebook, self._holders), self.events.observer(host)],
+            [*recorders(host, self.notebook, self._holders), self.events.observer(host), self.actors],
         )
 
 
@@ -238,7 +242,7 @@ async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
 async def _judge_blocks(stage: Stage) -> Broken | None:
     """Raise the first broken promise of a block; return one that could not be judged."""
     stage.notebook.clocks = {host.name: host.clock.stretches() for host in stage.world.hosts.values()}
-    broken = judge(stage.notebook)
+    broken = stage.actors.broken or judge(stage.notebook)
     if broken is None or broken.inconclusive or broken.promise == "executions":  # Topics say more about it.
         broken = await judge_topics(stage.app, stage.events, stage.engine.memory.log) or broken
     if broken is not None and not broken.inconclusive:
@@ -268,6 +272,7 @@ def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -
         "looks": observer.looks,
         "workflows": dict(observer.workflow_runs),
         "events": sum(len(each.offsets) for group in stage.events.effects.values() for each in group),
+        "messages": stage.actors.answers,
         "undrained": [name for name in stage.app.subscriptions if name not in stage.events.drains],
         "not_judged": [f"rate limit {name}" for name in not_judged(book)],
     }

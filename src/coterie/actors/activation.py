@@ -1,0 +1,369 @@
+"""`Activation`: an actor in the memory of a node, with its mailbox.
+
+A message runs in the task that delivered it. If the actor is free and the message changes nothing, it needs
+neither another task nor the Store. Whenever memory and the Store may disagree, the activation is dropped, and
+clients resend their messages to a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from ..context import CURRENT, Call, Metadata, Principal
+from ..errors import (
+    Fenced,
+    InvalidArgument,
+    KeyReused,
+    LeaseLost,
+    Outcome,
+    Overloaded,
+    Unavailable,
+    outcome_of,
+)
+from ..ports.store import ABSENT, Entry, version_of
+from ..ports.wire import Failure
+from ..topics.groups import Replaced
+from .cycles import Wait, deadlocks
+from .records import Moved, Reply, encode, read_reply
+from .saving import Saver
+from .turns import Timer, Turn
+
+if TYPE_CHECKING:
+    from .host import Host, Partition
+
+__all__ = ["Activation"]
+
+_HOOK_S = 5.0
+
+
+class Activation:
+    """One actor on the node that owns its partition."""
+
+    def __init__(self, host: Host, partition: Partition, path: str) -> None:
+        self.host: Host = host
+        self.partition: Partition = partition
+        self.path: str = path
+        self.name: str = f"{host.spec.name}[{path}]"
+        self.stored: str = host.spec.keys.states + path
+        """The key of its state in the Store."""
+        self.actor: Any = None
+        self.version: int = ABSENT
+        self.saved: bytes = b""
+        """The state at `version`."""
+        self.saver: Saver | None = None
+        self.turn: Turn | None = None
+        """The turn that has the actor to itself."""
+        self.mailbox: dict[Turn, asyncio.Future[None]] = {}
+        self.pending: int = 0
+        """How many messages are unanswered."""
+        self.messages: int = 0
+        """How many have arrived since the last sweep."""
+        self.rate: float = 0.0
+        self.idle_s: float = 0.0
+        self._state = b""
+        """The state after the last turn, which may not be saved yet."""
+        self._newer: Entry | None = None
+        """The stored state, if it has fields that only a later version of the program knows."""
+        self._ready = self._ended = self._edited = False
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+
+    async def run(self, turn: Turn, here: Call) -> bytes:
+        """Handle a message for the call `here`. Return its encoded reply once its effects are saved."""
+        method = turn.method
+        if self.pending >= self.host.spec.mailbox:
+            raise self._full()
+        self.pending += 1
+        try:
+            if method.reentrant:
+                return await self._run_reentrant(turn, here)
+            if self.turn is None:
+                self.turn = turn
+            else:
+                await self._wait(turn)
+            if not (self._ready and turn.first) or self._edited or (method.awaits and self.saver is not None):
+                recorded = await self._prepare(turn, here)
+                if recorded is not None:
+                    return recorded
+            return await self._execute(turn, here)
+        finally:
+            self.pending -= 1
+            if self.turn is turn:
+                self._release()
+
+    async def _execute(self, turn: Turn, here: Call) -> bytes:
+        if self._ended or not self.partition.is_owned():
+            raise self._moved()
+        method, actor, failure = turn.method, self.actor, None
+        here.execution, turn.running = turn, True
+        if method.awaits:
+            _join_chain(turn, here)
+        try:
+            reply = method.spec.result.encode(await method.call(actor, *turn.arguments))
+            state = self.host.encode_state(actor.state)
+            if state != self._state or not turn.first or turn.effects or turn.execution:
+                self._stage(turn, state, reply)
+        except BaseException as error:
+            actor.state = self.host.spec.states.codec.decode(self._state)
+            self._state = self.host.encode_state(actor.state)  # A set may have another order now.
+            if not isinstance(error, Exception):
+                raise
+            failure = await self._failed(turn, error)
+        finally:
+            here.execution, turn.running = None, False
+        if self.saver is None:
+            turn.read = self.version
+        else:  # A read or an error waits too: it may be based on changes that are not saved yet.
+            if self.turn is turn:
+                self._release()
+            turn.read = await self.saver.saved()
+        if failure is not None:
+            raise failure
+        return reply
+
+    async def _run_reentrant(self, turn: Turn, here: Call) -> bytes:
+        if not self._ready or (self._edited and self.turn is None):
+            await self._wait(turn)
+            await self._prepare(turn, here)
+            self._release()
+        if self._ended or not self.partition.is_owned():
+            raise self._moved()
+        codec, reader = self.host.spec.states.codec, copy.copy(self.actor)
+        reader.state, turn.read = codec.decode(self.saved), self.version
+        before, here.execution = codec.encode(reader.state), turn
+        _join_chain(turn, here)
+        result = await turn.method.call(reader, *turn.arguments)
+        if codec.encode(reader.state) != before:
+            raise InvalidArgument(f"{turn.method.spec.target} is @reentrant, so it must not change the state")
+        return turn.method.spec.result.encode(result)
+
+    # The mailbox.
+
+    async def _wait(self, turn: Turn) -> None:
+        """Return when `turn` has the actor to itself."""
+        if self.turn is None:
+            self.turn = turn
+            return
+        if turn.callers:
+            for _, error in deadlocks([Wait(turn.label, turn.callers, self.turn.label)]):
+                self.host.count("cycle")
+                raise error
+            self.host.detector.watch(turn)
+        self.mailbox[turn] = self.host.loop.create_future()
+        try:
+            await self.mailbox[turn]
+        finally:
+            self.mailbox.pop(turn, None)
+            self.host.detector.waiting.pop(turn, None)
+
+    def _release(self) -> None:
+        self.turn = None
+        while self.mailbox and self.turn is None:
+            turn = next(iter(self.mailbox))
+            if not (waiter := self.mailbox.pop(turn)).done():
+                waiter.set_result(None)
+                self.turn = turn
+
+    def refuse(self, turn: Turn, error: Exception) -> None:
+        """Fail a message, if it is still in the mailbox."""
+        if (waiter := self.mailbox.pop(turn, None)) is not None and not waiter.done():
+            waiter.set_exception(error)
+
+    def _full(self) -> Overloaded:
+        self.host.count("overloaded")
+        return Overloaded(
+            f"the mailbox of {self.name} is full: {self.pending} messages are unanswered",
+            hint="spread the work over more keys, or raise @app.actor(mailbox=...)",
+            retry_after_s=0.05,
+        )
+
+    def _moved(self) -> Moved:
+        return Moved(f"{self.name} is no longer active on {self.host.runtime.name}")
+
+    # Before a turn.
+
+    async def _prepare(self, turn: Turn, here: Call) -> bytes | None:
+        """Activate the actor if necessary. Return the reply if the message has been handled already."""
+        if self._edited:
+            if self.saver is not None:
+                await self.saver.saved()
+            self.passivate("evicted")
+            raise self._moved()
+        if not self._ready:
+            try:
+                await self._activate(turn, here)
+            except BaseException:
+                self.passivate("failed")
+                raise
+        if self.saver is not None:
+            await self.saver.saved()
+        if turn.effects is not None and (check := turn.effects.check) is not None:
+            return None if version_of(await self._get(check.key)) == check.version else b""
+        if turn.first or not turn.replies:
+            return None
+        entry = await self._get(self.host.spec.keys.replies + turn.id)
+        return None if entry is None else self._replay(turn, read_reply(self.unseal(entry.value)))
+
+    async def _get(self, key: str) -> Entry | None:
+        try:
+            await self.partition.owner.settle()
+            return await self.host.store.get(key)
+        except Replaced:
+            raise self._moved() from None
+        except Unavailable as error:
+            raise Moved(f"{self.name} could not be read: {error}") from error
+
+    async def _activate(self, turn: Turn, here: Call) -> None:
+        host, spec = self.host, self.host.spec
+        entry = await self._get(self.stored)
+        if self._ended:
+            raise self._moved()
+        actor = self.actor = spec.cls()
+        actor.key = spec.split(self.path)[1]
+        actor.state = spec.states.type() if entry is None else spec.states.decode(entry)
+        self._newer = entry if spec.states.has_unknown_fields(self.stored) else None
+        self.version = version_of(entry)
+        self.saved = self._state = host.encode_state(actor.state)
+        if "on_activate" in spec.hooks:
+            hook = Turn(self, spec.method("on_activate"), (), host.new_id(), (*turn.callers, turn.label))
+            token = CURRENT.set(self.own_call(here.deadline))
+            try:
+                await self._execute(hook, CURRENT.get())
+            finally:
+                CURRENT.reset(token)
+        self._ready = True
+        host.count("activated")
+
+    def _replay(self, turn: Turn, reply: Reply) -> bytes:
+        if reply.digest != _digest(turn):
+            raise KeyReused(
+                f"the idempotency key of this call of {turn.method.spec.target} was used with other arguments",
+                hint="use a new key for each message; code that is retried must pass the same arguments",
+            )
+        self.host.count("duplicate")
+        if reply.error is None:
+            return reply.value
+        code, message, hint, outcome = reply.error
+        failure = Failure(code, message, hint=hint, outcome=outcome, detail=reply.value)
+        raise self.host.errors.from_failure(failure)
+
+    # After a turn.
+
+    def _stage(self, turn: Turn, state: bytes, reply: bytes) -> None:
+        """Hand the effects of a turn to the saver."""
+        effects, newer = turn.effects, self._newer
+        writes = {} if effects is None else effects.writes
+        deleted = effects is not None and effects.initial is not None
+        if effects is not None and effects.initial == state:
+            writes[self.stored] = newer = None
+        elif deleted or state != self._state:
+            value = self.host.spec.states.encode(self.actor.state, None if deleted else newer, self.stored)
+            writes[self.stored], newer = value, newer and Entry(self.stored, value, ABSENT)
+        # A retry records even a read. Otherwise a delayed first attempt could still end differently.
+        stepped = turn.execution is not None and turn.execution.journal.keys
+        if writes or (turn.replies and (stepped or not turn.first)):
+            record = self.seal(encode(Reply(_digest(turn), reply))) if turn.replies else None
+            (self.saver or Saver(self)).add(turn, state, writes, record)
+        self._state, self._newer = state, newer
+        if effects is not None:
+            for name, timer in effects.timers.items():
+                self._set_timer(name, timer)
+
+    async def _failed(self, turn: Turn, error: Exception) -> Exception:
+        """Return what to raise for an error of the method, and record it if it is an answer."""
+        errors, turn.effects = self.host.errors, None
+        if isinstance(error, Fenced | LeaseLost) and turn.execution is not None:
+            self.host.forget_leases()
+            owner = self.partition.owner
+            if turn.first or version_of(await self._get(owner.key)) != owner.version:
+                return Moved(f"a step of {self.name} was refused: {error}", outcome=Outcome.UNKNOWN)
+        if turn.replies and not turn.first and errors.find(error) and outcome_of(error) is Outcome.UNKNOWN:
+            sent = errors.to_failure(error)
+            reply = Reply(_digest(turn), sent.detail, (sent.code, sent.message, sent.hint, sent.outcome))
+            (self.saver or Saver(self)).add(turn, self._state, {}, self.seal(encode(reply)))
+        return error
+
+    def seal(self, value: bytes) -> bytes:
+        """Encrypt `value` if the actor's state is encrypted."""
+        return self.host.spec.states.sealed(self.stored, value)
+
+    def unseal(self, value: bytes) -> bytes:
+        """Undo `seal`."""
+        return self.host.spec.states.opened(Entry(self.stored, value, ABSENT))
+
+    # What the actor does by itself.
+
+    def own_call(self, deadline: float | None) -> Call:
+        """Return the call for a hook, a timer or a reminder: it runs as the app, for the actor's tenant."""
+        tenant, _ = self.host.spec.split(self.path)
+        metadata = Metadata(principal=Principal("node", "", tenant)) if tenant else None
+        return replace(self.host.runtime.call, deadline=deadline, metadata=metadata, acted=False)
+
+    async def run_own(self, turn: Turn) -> None:
+        """Run a timer or a reminder. The current task must exist only for that."""
+        here = self.own_call(self.host.loop.time() + self.host.spec.reminder_timeout_s)
+        CURRENT.set(here)
+        async with asyncio.timeout_at(here.deadline):
+            await self.host.observe(turn, here)
+
+    def _set_timer(self, name: str, timer: Timer | None) -> None:
+        if name in self._timers:
+            self._timers.pop(name).cancel()
+        if timer is not None and not self._ended:
+            handle: asyncio.TimerHandle = self.host.loop.call_later(
+                timer.after_s, lambda: self.host.spawn(self._tick(timer, handle))
+            )
+            self._timers[name] = handle
+
+    async def _tick(self, timer: Timer, handle: asyncio.TimerHandle) -> None:
+        def is_set() -> bool:
+            return self._timers.get(timer.method.name) is handle
+
+        async def call(*arguments: Any) -> Any:  # An earlier message in the mailbox may cancel the timer.
+            return await timer.method.call(*arguments) if is_set() else None
+
+        with self.host.logging_failure(f"the timer {self.name}.{timer.method.name}"):
+            await self.run_own(
+                Turn(self, replace(timer.method, call=call), timer.arguments, self.host.new_id())
+            )
+        if timer.every_s is not None and is_set():
+            self._set_timer(timer.method.name, timer._replace(after_s=timer.every_s))
+
+    def reload(self) -> None:
+        """Let the next message go to a new activation, which reads the state again."""
+        self._edited = True
+
+    def passivate(self, why: str) -> None:
+        """Remove the actor from memory, and turn away the messages in its mailbox. Idempotent."""
+        if self._ended:
+            return
+        self._ended = True
+        del self.host.active[self.path], self.partition.active[self.path]
+        self.host.count(why)
+        for timer in self._timers.values():
+            timer.cancel()
+        for turn in tuple(self.mailbox):
+            self.refuse(turn, self._moved())
+        if self._ready and "on_passivate" in self.host.spec.hooks:
+            self.host.spawn(self._call_on_passivate())
+
+    async def _call_on_passivate(self) -> None:
+        with self.host.logging_failure(f"{self.name}.on_passivate"):
+            await self._wait(Turn(self, self.host.spec.method("on_passivate"), (), ""))
+            CURRENT.set(self.own_call(None))
+            async with asyncio.timeout(_HOOK_S):
+                await self.actor.on_passivate()
+
+
+def _join_chain(turn: Turn, here: Call) -> None:
+    """Let the calls that `turn` makes say that it waits for them."""
+    callers = (*turn.callers, turn.label)
+    here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers)
+
+
+def _digest(turn: Turn) -> bytes:
+    """Return a digest of the arguments, unless a duplicate of the message is sure to have the same ones."""
+    return turn.method.spec.digest(turn.arguments) if turn.keyed or turn.callers else b""

@@ -1,0 +1,195 @@
+"""How a node runs actors. Only an app that declares some loads this."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from ..background import Background, cancel_and_wait
+from ..membership import Event, EventKind, MembershipBlock
+from ..ports.store import Entry
+from ..ports.usage import Usage
+from ..runtime import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
+from ..services import ServiceBlock
+from ..telemetry import Counter, Family, gauges
+from ..topics.groups import Groups, Unit
+from .client import ActorBinding, Placement
+from .detector import DeadlockDetector
+from .facts import ActiveActor, NodeActors
+from .host import Host, Partition
+from .records import PARTITIONS, group_keys
+from .spec import ActorSpec
+
+__all__ = ["ActorBlock"]
+
+_HANDOVER_S = 2.0
+"""How long running messages may hold up a partition that moves. Slower ones run again on the new owner."""
+_GAUGES = (
+    ("coterie_actor_partitions", "partitions", "Partitions that this node owns."),
+    ("coterie_actors_active", "active", "Actors in the memory of this node."),
+    ("coterie_actors_hot", "hot", "Actors that get a large share of the messages, or have a backlog."),
+    ("coterie_actor_reminders_failing", "failing_reminders", "Reminders whose last attempt failed."),
+)
+
+
+class ActorBlock(Block):
+    """Makes the clients of actors work and, on a node, hosts a share of the actors."""
+
+    name = "actors"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.services: ServiceBlock = runtime.block(ServiceBlock)
+        self.hosts: dict[str, Host] = {}
+        self.channels: Channels = Channels(runtime.ports.wire)
+        """Apart from those of services, because they are cut when a node loses its lease."""
+        self.detector: DeadlockDetector = DeadlockDetector(runtime)
+        self.new_id: Callable[[], str] = map(f"{runtime.id}%x".__mod__, itertools.count()).__next__
+        self.events: Counter = Counter(
+            "coterie_actor_events_total",
+            "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
+            "overloaded, reminded, reminder_failed.",
+            ("actor", "event"),
+        )
+        self._groups: Groups | None = None
+        self._background = Background(runtime.ports.entropy.random)
+        runtime.control.answer("actors", self.summary)
+        runtime.control.serve("actor_edited", str, self._edited)
+        runtime.control.serve("activations", tuple[str, str, int], self._activations)
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        for spec in app.declared(ActorSpec).values():
+            yield Requirement(what=f"{spec} of the app {app.name!r}", several_keys=True)
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        return (
+            config.replies_s if entry.key.startswith((f"{app}/actor/reply/", f"{app}/actor/step/")) else 0.0
+        )
+
+    async def open(self) -> None:
+        runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
+        membership.followers.append(self._cut_off)
+        for spec in runtime.app.declared(ActorSpec).values():
+            placement = Placement(membership)
+            watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
+            self._background.run(f"the placement of {spec}", watch)
+            tuned = (each for each in self.services.app.tuned if each.service is spec.service)
+            for client in (spec.service, *tuned):
+                runtime.bindings[client] = ActorBinding(self, spec, runtime.bindings[client], placement)
+            if runtime.node:
+                self.hosts[spec.name] = Host(self, spec)
+
+    def _cut_off(self, event: Event) -> None:
+        """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
+        if event.kind is EventKind.LEFT and event.member.address in self.channels:
+            self.channels.drop(event.member.address)
+
+    async def prepare(self) -> None:
+        runtime, dispatcher, units = self.runtime, self.services.dispatcher, {}
+        assert dispatcher is not None  # noqa: S101 - the services are prepared first
+        for host in self.hosts.values():
+            spec, unit = host.spec, host.spec.keys.unit
+            units[unit] = Unit(unit, PARTITIONS, partial(Partition, host), _HANDOVER_S)
+            for name, method in spec.service.methods.items():
+                receive = partial(host.receive, spec.method(name))
+                dispatcher.delegate(method, receive, runtime.bindings[spec.service].forward)
+        runtime.subscriptions += tuple(units)
+        self._groups = Groups(runtime, group_keys(runtime.app.name), units)
+
+    async def run(self) -> None:
+        assert self._groups is not None  # noqa: S101 - the node is prepared
+        await self._groups.start(early_failover=False)  # An owner answers reads until its lease ends.
+        self._background.run("finding deadlocks of actors", self.detector.run)
+        for host in self.hosts.values():
+            self._background.run(f"passivating {host.spec}", host.keep_sweeping)
+
+    async def retire(self) -> None:
+        if self._groups is not None:
+            await self._groups.retire(_HANDOVER_S)
+
+    async def drain(self, timeout_s: float) -> None:
+        if tasks := self._tasks():
+            await asyncio.wait(tasks, timeout=timeout_s)
+
+    async def leave(self) -> None:
+        """Stop answering before the node revokes its lease."""
+        if self._groups is not None:
+            await self._groups.close()
+        for host in self.hosts.values():
+            for partition in tuple(host.partitions.values()):
+                partition.close()
+
+    async def close(self) -> None:
+        await self.leave()
+        await self._background.stop()
+        await cancel_and_wait(self._tasks())
+        await self.channels.close()
+
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [task for host in self.hosts.values() for task in host.tasks]
+
+    def summary(self) -> dict[str, NodeActors]:
+        """Return what this node hosts, by actor type."""
+        return {
+            name: NodeActors(
+                self.runtime.name,
+                len(host.partitions),
+                len(host.active),
+                round(host.rate, 1),
+                sum(len(each.reminders.failing) for each in host.partitions.values()),
+                len(host.hot),
+            )
+            for name, host in self.hosts.items()
+        }
+
+    async def _activations(self, wanted: tuple[str, str, int]) -> list[ActiveActor]:
+        """Return the busiest activations, given a type, a path and a limit. An empty string matches all."""
+        name, path, limit = wanted
+        found = []
+        for host in self.hosts.values():
+            if name in {"", host.spec.name}:
+                hot, matching = (
+                    set(host.hot),
+                    (each for each in host.active.values() if path in {"", each.path}),
+                )
+                for is_hot, rate, _, each in heapq.nlargest(
+                    limit, ((a in hot, a.rate, a.path, a) for a in matching)
+                ):
+                    tenant, key = host.spec.split(each.path)
+                    where = self.runtime.name, each.partition.owner.partition
+                    found.append(
+                        ActiveActor(host.spec.name, key, tenant, *where, round(rate, 1), each.pending, is_hot)
+                    )
+        return found
+
+    async def _edited(self, stored: str) -> None:
+        """Forget what is known of a state or a reminder that an operator has changed in the Store."""
+        for host in self.hosts.values():
+            activation = host.active.get(stored.removeprefix(host.spec.keys.states))
+            if activation is not None and activation.stored == stored:
+                activation.reload()
+            for partition in host.partitions.values():
+                partition.reminders.failing.discard(stored)
+
+    def queues(self) -> Iterable[Usage]:
+        for name, host in self.hosts.items():
+            yield Usage(
+                "actor_mailbox", name, max((each.pending for each in host.hot), default=0), host.spec.mailbox
+            )
+
+    def collect(self) -> Iterable[Family]:
+        yield self.events.family()
+        summary = self.summary().items()
+        for metric, field, text in _GAUGES:
+            yield gauges(metric, text, ("actor",), {(name,): getattr(each, field) for name, each in summary})
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the totals of all actor types."""
+        summary = self.summary().values()
+        return {field: sum(getattr(each, field) for each in summary) for _, field, _ in _GAUGES}

@@ -1,0 +1,158 @@
+"""`Reminders`: runs the reminders of one partition.
+
+The Store has the truth. Memory only says when to look at an entry, so a reminder that was postponed or
+cancelled costs one read. The commit that saves a reminder's effects also deletes or advances it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, NoReturn
+
+from msgspec.structs import replace
+
+from ..background import backoff_s, wait_at_most
+from ..errors import Conflict, Unavailable
+from ..ports.store import Check, Commit, Entry, Put
+from ..runtime.reading import pages
+from ..topics.groups import Replaced
+from .records import Moved, Reminder, derived_id, encode, read_reminder
+from .turns import Effects, Turn
+
+if TYPE_CHECKING:
+    from .host import Host, Partition
+
+__all__ = ["Reminders"]
+
+_log = logging.getLogger("coterie.actors")
+MAX_EXPECTED = 8192
+"""How many reminders of a partition are kept in memory. A scan finds the later ones when their time comes."""
+_MAX_RUNNING = 16
+_LOOK_S = 30.0
+"""The longest sleep, since the wall clock may jump."""
+_OUTAGE_S = 0.5
+_LONGEST_PAUSE_S = 300.0
+
+
+class Reminders:
+    """The reminders of a partition that this node owns."""
+
+    def __init__(self, host: Host, partition: Partition) -> None:
+        self.failing: set[str] = set()
+        self._host = host
+        self._partition = partition
+        self._expected: dict[str, float] = {}
+        self._horizon = -math.inf
+        """All reminders that are due before this time are in `_expected`."""
+        self._wake_at = math.inf
+        self._running: set[str] = set()
+        self._changed = asyncio.Event()
+
+    def expect(self, key: str, due: float) -> None:
+        """Look at the entry `key` no later than `due`."""
+        if due >= self._expected.get(key, self._horizon):
+            return
+        self._expected[key] = due
+        if len(self._expected) > MAX_EXPECTED:
+            ordered = sorted(self._expected.items(), key=lambda item: item[1])
+            self._expected = dict(ordered[: MAX_EXPECTED // 2])
+            self._horizon = min(self._horizon, ordered[MAX_EXPECTED // 2][1])
+        if due < self._wake_at:
+            self._changed.set()
+
+    async def run(self) -> NoReturn:
+        """Run reminders when they are due, until cancelled."""
+        await self._scan()
+        while True:
+            self._changed.clear()
+            now = self._host.clock.time()
+            ready = (key for key, due in self._expected.items() if due <= now and key not in self._running)
+            for key in list(islice(ready, _MAX_RUNNING - len(self._running))):
+                del self._expected[key]
+                self._running.add(key)
+                self._host.spawn(self._attempt(key))
+            if self._horizon <= now and len(self._running) < _MAX_RUNNING:
+                await asyncio.sleep(_OUTAGE_S)
+                await self._scan()
+                continue
+            later = (due for due in (*self._expected.values(), self._horizon) if due > now)
+            self._wake_at = min(later, default=math.inf)
+            await wait_at_most(self._changed, min(_LOOK_S, self._wake_at - now + 0.001))
+
+    async def _scan(self) -> None:
+        self._horizon = math.inf
+        prefix = self._host.spec.keys.reminders_in(self._partition.owner.partition)
+        async for page in pages(self._host.store, prefix):
+            for entry in page:
+                with self._host.logging_failure(f"reading {entry.key}"):
+                    self.expect(entry.key, self._read(entry).next_attempt)
+
+    def _read(self, entry: Entry) -> Reminder:
+        reminder = read_reminder(entry.value)
+        if reminder.failures and len(self.failing) < MAX_EXPECTED:
+            self.failing.add(entry.key)
+        return reminder
+
+    async def _attempt(self, key: str) -> None:
+        host, again_s = self._host, _OUTAGE_S
+        try:
+            with host.logging_failure(f"reading {key}"), suppress(Conflict, Replaced, Unavailable):
+                await self._partition.owner.settle()
+                entry = await host.store.get(key)
+                self.failing.discard(key)
+                if entry is not None:
+                    await self._run_if_due(Check(key, entry.version), self._read(entry))
+                again_s = math.inf
+        finally:
+            self.expect(key, host.clock.time() + again_s)
+            self._running.discard(key)
+            self._changed.set()
+
+    async def _run_if_due(self, check: Check, reminder: Reminder) -> None:
+        if reminder.next_attempt > self._host.clock.time():
+            self.expect(check.key, reminder.next_attempt)
+            return
+        try:
+            await self._fire(check, reminder)
+        except Moved:
+            raise
+        except Exception as error:  # noqa: BLE001 - the program's own
+            await self._postpone(check, reminder, error)
+        else:
+            self.failing.discard(check.key)
+            self._host.count("reminded")
+
+    async def _fire(self, check: Check, reminder: Reminder) -> None:
+        host, id_ = self._host, derived_id(reminder.id, reminder.due)
+        activation = host.active.get(reminder.path) or host.activate(reminder.path)
+        activation.messages += 1
+        body, effects = activation.unseal(reminder.body), Effects(activation, id_)
+        effects.check = check
+        if reminder.every_s is None:
+            effects.writes[check.key] = None
+        else:  # Skip the periods that were missed.
+            periods = 1 + (host.clock.time() - reminder.due) // reminder.every_s
+            due, sealed = reminder.due + max(1, periods) * reminder.every_s, activation.seal(body)
+            following = replace(reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="")
+            effects.set_reminder(check.key, following)
+        method, arguments = host.method_of(reminder.target), host.decoder(reminder.target)(body)
+        await activation.run_own(
+            Turn(activation, method, arguments, id_, first=False, keyed=True, effects=effects)
+        )
+
+    async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:
+        host, failures = self._host, reminder.failures + 1
+        pause_s = backoff_s(failures, first_s=0.25, longest_s=_LONGEST_PAUSE_S)
+        name, kind = reminder.target.partition("(")[0], type(error).__name__
+        _log.error(
+            "the reminder %s of %r failed, and is retried in %g s: %s: %s",
+            name, reminder.path, pause_s, kind, error, exc_info=error,
+        )  # fmt: skip
+        host.count("reminder_failed")
+        failed = replace(reminder, failures=failures, retry_at=host.clock.time() + pause_s, error=kind)
+        await self._partition.owner.commit(Commit((Put(check.key, encode(failed)),), (), (check,)))
+        self.expect(check.key, 0.0)
