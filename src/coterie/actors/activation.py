@@ -240,7 +240,7 @@ class Activation:
     def _replay(self, turn: Turn, reply: Reply) -> bytes:
         if reply.digest != _digest(turn):
             raise KeyReused(
-                f"the idempotency key of this call of {turn.method.spec.target} was used with other arguments",
+                f"{turn.method.spec.target} was called with this idempotency key and other arguments",
                 hint="use a new key for each message; code that is retried must pass the same arguments",
             )
         self.host.count("duplicate")

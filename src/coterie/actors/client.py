@@ -88,7 +88,7 @@ class ActorBinding:
         given = {each.name: value for each, value in pairs if each.required or value != each.default}
         return await self.call(method, (), given, here, here.deadline)
 
-    async def call(
+    async def call(  # noqa: PLR0912 - each function call would make every message slower
         self,
         method: MethodSpec,
         args: tuple[Any, ...],

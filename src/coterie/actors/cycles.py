@@ -49,5 +49,5 @@ def cycle_error(chains: Iterable[Sequence[str]]) -> CallCycle:
     named = (" -> ".join(label.rpartition(" ")[0] for label in chain) for chain in chains)
     return CallCycle(
         f"these calls would wait for each other forever: {', while '.join(named)}",
-        hint="let calls between actors go in one direction, mark a read-only method @reentrant, or emit an event",
+        hint="call in one direction only, mark a read-only method @reentrant, or emit an event",
     )

@@ -64,9 +64,10 @@ class Saver:
                 size += len(value or b"")
         if largest > limits.max_value_bytes or keys + _OWN_KEYS > limits.max_commit_keys:
             raise TooLarge(
-                f"{activation.name}.{turn.method.name} would save {len(writes)} entries of up to {largest:,} "
-                f"bytes; the limits are {limits.max_commit_keys - _OWN_KEYS - 2} and {limits.max_value_bytes:,}",
-                hint="the state, each reminder and each event count; spread them over more actors or messages",
+                f"{activation.name}.{turn.method.name} would save {len(writes)} entries of up to "
+                f"{largest:,} bytes; the limits are {limits.max_commit_keys - _OWN_KEYS - 2} entries and "
+                f"{limits.max_value_bytes:,} bytes",
+                hint="the state, each reminder and each event count; spread them over more actors",
             )
         turn.changed = activation.stored in writes
         keys -= turn.changed

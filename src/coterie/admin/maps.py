@@ -96,7 +96,9 @@ async def put_entry(
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error.message}") from error
     with for_tenant(tenant):
-        return await found.put(key, new, expect=expect)
+        version = await found.put(key, new, expect=expect)
+        await _tell_actors(runtime, name, key)
+    return version
 
 
 @action("map delete", title="Delete {name}[{key!r}]?", consequence="This cannot be undone.", done="Deleted.")
@@ -106,3 +108,10 @@ async def delete_entry(
     """Delete an entry if it exists. With `expect`, raise `Conflict` at any other version."""
     with for_tenant(tenant):
         await find_map(runtime, name).delete(key, expect=expect)
+        await _tell_actors(runtime, name, key)
+
+
+async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:
+    """If the entry is the state of an active actor, let it read the entry again."""
+    if "actors" in runtime.app.features:
+        await ask_all(runtime, "actor_edited", object, body=find_map(runtime, name).locate(key)[1])

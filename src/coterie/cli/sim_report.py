@@ -152,6 +152,7 @@ class JsonReport:
             "workflows": dict(progress.workflows),
             "idle_clients": progress.idle(),
             "events": progress.events,
+            "actor_messages": progress.messages,
             "undrained": dict(progress.undrained),
             "not_judged": dict(progress.not_judged),
             "unretrieved": progress.unretrieved,
@@ -212,6 +213,8 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
         yield f"{progress.workflows.total():,} runs of workflows ({became})"
     if progress.events:
         yield f"{progress.events:,} events handled by consumer groups"
+    if progress.messages:
+        yield f"{progress.messages:,} messages handled by actors"
     for name, count in progress.undrained.most_common():
         yield f"not checked for lost events in {count} of the universes: the group {name}"
     fired = ", ".join(f"{name} {count}" for name, count in progress.faults.most_common())

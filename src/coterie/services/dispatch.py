@@ -327,8 +327,9 @@ class Dispatcher:
             arguments = decode(request.body)
         except (*UNREADABLE, NotFound) as error:
             raise self._unreadable(hosted, request.target, error) from error
-        here = Call(self._node, self._bindings, request.deadline, request.metadata)
-        if request.metadata is None and not self._inspects_all:
+        sent = request.metadata
+        here = Call(self._node, self._bindings, request.deadline, sent)
+        if not self._inspects_all and (sent is None or not (sent.traceparent or sent.wants_causal)):
             return self.run(hosted, arguments, here, hosted.encode)
         work = self._spans.serve(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
         if self._in_session(here):
