@@ -75,7 +75,9 @@ def _services(old: App, new: App) -> Iterator[Change]:
         reason = "old callers still need it: first release a version that does not call it, then remove it"
         yield Change(Verdict.TWO_STEPS, name, reason)
     for name in after.keys() - before.keys():
-        yield Change(Verdict.COMPATIBLE, name, "it is new: calls go to the nodes that have it")
+        yield Change(
+            Verdict.COMPATIBLE, name, _addition(after[name], "it is new: calls go to the nodes that have it")
+        )
     for name in before.keys() & after.keys():
         yield from _method(before[name], after[name])
 
@@ -99,7 +101,7 @@ def _method(old: MethodSpec, new: MethodSpec) -> Iterator[Change]:
         return
     before, after = ({each.name: each for each in method.parameters} for method in (old, new))
     for name in before.keys() | after.keys():
-        yield from _parameter(f"{new.target}({name})", before.get(name), after.get(name))
+        yield from _parameter(new, name, before.get(name), after.get(name))
     written = {field.name: field.type for field in fields_of(old.arguments_json.info)}
     for field in fields_of(new.arguments_json.info):
         if field.name in written:
@@ -107,7 +109,17 @@ def _method(old: MethodSpec, new: MethodSpec) -> Iterator[Change]:
     yield from _type(f"the result of {new.target}", old.result.info, new.result.info)
 
 
-def _parameter(what: str, old: ParameterSpec | None, new: ParameterSpec | None) -> Iterator[Change]:
+def _addition(method: MethodSpec, reason: str) -> str:
+    """Return `reason` for a service. A call to an actor cannot choose its node."""
+    if method.parameters and method.parameters[0].name == "actor_key":
+        return "it is new: actors on old nodes refuse it, so do not use it until all nodes are upgraded"
+    return reason
+
+
+def _parameter(
+    method: MethodSpec, name: str, old: ParameterSpec | None, new: ParameterSpec | None
+) -> Iterator[Change]:
+    what = f"{method.target}({name})"
     if new is None:
         reason = "old callers may still give it: first release a version that does not, then remove it"
         yield Change(Verdict.TWO_STEPS, what, reason)
@@ -115,7 +127,8 @@ def _parameter(what: str, old: ParameterSpec | None, new: ParameterSpec | None) 
         reason = "old callers do not give it: first release it with a default, then remove the default"
         yield Change(Verdict.TWO_STEPS, what, reason)
     elif old is None:
-        yield Change(Verdict.COMPATIBLE, what, "it is new: calls that give it go to the nodes that know it")
+        reason = _addition(method, "it is new: calls that give it go to the nodes that know it")
+        yield Change(Verdict.COMPATIBLE, what, reason)
     elif new.required and not old.required:
         reason = "old callers may leave it out: first release a version that always gives it"
         yield Change(Verdict.TWO_STEPS, what, reason)

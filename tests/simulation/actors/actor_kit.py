@@ -40,6 +40,7 @@ def host_of(node: Node) -> Host:
 
 class ActorCluster(FaultyCluster):
     block = "/"
+    news_delay_s = 0.005
 
     async def __aenter__(self) -> Any:
         await super().__aenter__()

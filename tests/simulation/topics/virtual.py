@@ -58,6 +58,7 @@ class FaultyCluster(Cluster):
     """Asks `fault` about each write: by the keys that it puts or deletes, or `append` and a topic."""
 
     block = "/topic/"
+    news_delay_s = 0.05
 
     def __init__(self, app: App, nodes: int = 1, lease_s: float = 1.0) -> None:
         super().__init__(app, nodes=nodes, lease_s=lease_s)
@@ -142,5 +143,5 @@ class _Store:
             async for batch in batches:
                 await self._thaw()
                 if self._node in self._cluster.frozen:  # It writes before it hears the news.
-                    await asyncio.sleep(0.05)
+                    await asyncio.sleep(self._cluster.news_delay_s)
                 yield batch

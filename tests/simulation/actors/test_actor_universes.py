@@ -1,0 +1,62 @@
+"""`coterie sim` finds no fault in apps with actors, and its oracle finds each broken node."""
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coterie.testing.simulation import Verdict
+from coterie.testing.simulation.program import Campaign, Trial
+
+HERE = Path(__file__).parent
+pytestmark = pytest.mark.slow("src/coterie/actors", "src/coterie/topics", "src/coterie/testing/simulation")
+
+TWO_OWNERS = """
+mutate(Host.activate, "partition_of(path))", "min(self.partitions, default=0))")
+mutate(ActorBinding.call, "partition_of(path)", "int(now * 1000) % 64")
+"""
+MUTANTS = {
+    "answered from an older state": TWO_OWNERS,
+    "overwrote version": """
+Saver.commit = Saver._commit
+async def overwrite(self, batch):
+    actor = self._activation
+    actor.version = await actor.host.spec.states.put(actor.path, 1)
+    await self.commit(batch)
+Saver._commit = overwrite
+""",
+    "a change that the engine does not have": 'mutate(Activation._execute, "self.saver is None", "True")',
+    "applied one message twice": 'mutate(Saver._commit, "reply is not None", "False")',
+}
+PROGRAM = """
+from mutation import mutate
+from coterie.actors.activation import Activation, Saver
+from coterie.actors.block import ActorBinding, Host
+if not hasattr(Host, "mutated"):
+    Host.mutated = exec({!r})
+"""
+
+
+def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
+    trial = Trial(app=f"{module}:app", **options)
+    campaign = Campaign(trial, path=(str(folder), *sys.path), seeds=range(universes))
+    for _ in campaign.run():
+        pass
+    return campaign
+
+
+@pytest.mark.parametrize(("module", "folder"), [("tally", HERE), ("auction", HERE.parents[2] / "examples")])
+def test_promises_hold_under_all_faults(module: str, folder: Path) -> None:
+    campaign = run(module, folder, 4, duration_s=30)
+    assert campaign.failing is None, campaign.failing.message
+    assert campaign.progress.verdicts == {Verdict.OK: 4}
+    assert campaign.progress.messages > 100
+
+
+@pytest.mark.parametrize("sentence", MUTANTS)
+def test_the_oracle_finds_a_broken_node(sentence: str, tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text((HERE / "tally.py").read_text() + PROGRAM.format(MUTANTS[sentence]))
+    campaign = run("broken", tmp_path, 1, duration_s=5, faults=())
+    assert campaign.failing is not None
+    assert sentence in campaign.failing.message
