@@ -97,7 +97,7 @@ class Activation:
     async def _execute(self, turn: Turn, here: Call) -> bytes:
         if self._ended or not self.partition.is_owned():
             raise self._moved()
-        method, actor, failure = turn.method, self.actor, None
+        method, actor, reply, failure = turn.method, self.actor, b"", None
         here.execution, turn.running = turn, True
         if method.awaits:
             _join_chain(turn, here)

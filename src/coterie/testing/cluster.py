@@ -57,7 +57,7 @@ class Cluster:
         self._clock: Clock = SystemClock()
         self._entropy = SystemEntropy()
         self._url = engine
-        self.store: str = store
+        self.store_urls: str = store
         """The databases of splits, for the nodes that start from now on."""
         self._shards: dict[str, Store] = {}
         self._engine: Engine | None = None
@@ -135,7 +135,7 @@ class Cluster:
             engines=(self._engine,),
             shards={url: self._store_of(name, store) for url, store in self._shards.items()},
         )
-        config = replace(config, listen="memory:0", http="off", lease_s=self._lease_s, store=self.store)
+        config = replace(config, listen="memory:0", http="off", lease_s=self._lease_s, store=self.store_urls)
         node = Node(self.app, config, ports=ports)
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
         try:
@@ -147,7 +147,7 @@ class Cluster:
         return node
 
     async def _open_shards(self) -> None:
-        config = NodeConfig(store=self.store)
+        config = NodeConfig(store=self.store_urls)
         if config.store_url:
             raise InvalidConfiguration("store takes NAME=URL,URL", hint="the main database is engine=")
         for url in (url for urls in config.split_urls.values() for url in urls if url not in self._shards):
