@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
+from collections.abc import Sized
 
-from loro import ExportMode, LoroDoc, VersionVector
+from loro import ExportMode, LoroDoc
 
+from ..errors import TooLarge
 from . import paths
 from .entries import Draft, Entry
 
@@ -25,6 +27,8 @@ MIN_UPDATE_BYTES = 4096
 """Updates are not replaced with a snapshot until they are this large together."""
 MIN_HISTORY_BYTES = 128 * 1024
 """Less history is never cut, since a node that was forgotten may still send edits that depend on it."""
+MAX_BYTES = 768 * 1024
+"""A snapshot must fit in one delta. A document that has grown larger can only shrink."""
 
 _MAGIC = b"loro" + bytes(12)  # Every export starts with it, so entries leave it out.
 _MAX_CACHED = 64
@@ -35,15 +39,17 @@ class Document:
     """A loaded document. It has one user from `load` until `release`, so a failed edit is never cached."""
 
     def __init__(self, base: Entry | None) -> None:
-        self.loro: LoroDoc = LoroDoc()
+        self.loro: LoroDoc = LoroDoc()  # type: ignore[no-untyped-call]
         self.stranded: list[Entry] = []
         """Entries that loro cannot apply: they are damaged, or depend on history that was cut."""
         self._base = base
+        self._base_size = len(base[3]) if base else 0
         self._entries: tuple[Entry, ...] = ()
         self._size = 0
         self._truncations, self._salt = paths.SNAPSHOT_HEADER.unpack_from(base[3]) if base else (0, 0)
-        self._before = VersionVector()
-        self._was_empty = False
+        self._before = self.loro.oplog_vv
+        self._container: Sized = ()
+        self._length = 0
 
     @staticmethod
     def load(updates: tuple[Entry, ...], snapshots: tuple[Entry, ...]) -> Document:
@@ -91,12 +97,12 @@ class Document:
         waiting = [entry for entry in entries if not self._import([entry])]
         self.stranded = [entry for entry in waiting if not self._import([entry])]
 
-    def begin(self, draft: Draft, *, empty: bool) -> None:
-        """Prepare for edits by the writer of `draft`."""
+    def begin(self, draft: Draft, container: Sized) -> None:
+        """Prepare for edits of `container` by the writer of `draft`."""
         if self._base is None:
             self._salt = _hash(*draft.dot)
         self.loro.peer_id = _hash(draft.dot[0], self._salt)
-        self._before, self._was_empty = self.loro.oplog_vv, empty
+        self._before, self._container, self._length = self.loro.oplog_vv, container, len(container)
 
     def save(self, draft: Draft, path: bytes) -> None:
         """Put the edits since `begin` into `draft`, and release the document."""
@@ -105,8 +111,15 @@ class Document:
             update = self.loro.export(ExportMode.Updates(self._before)).removeprefix(_MAGIC)
             self._size += len(update)
             # An edit of an empty document must not depend on entries, which `truncate` may be removing.
-            if self._was_empty or not self._base or self._size > 2 * len(self._base[3]) + MIN_UPDATE_BYTES:
-                self._replace(draft, path, self.loro.export(ExportMode.Snapshot()))
+            due = not self._length or self._size > 2 * self._base_size + MIN_UPDATE_BYTES
+            snapshot = self.loro.export(ExportMode.Snapshot()) if due else b""
+            if len(snapshot) > MAX_BYTES and len(self._container) >= self._length:
+                raise TooLarge(
+                    f"a document may take {MAX_BYTES:,} bytes with its history, not {len(snapshot):,}",
+                    hint="split it over several keys; history is only cut while all replicas are reachable",
+                )
+            if 0 < len(snapshot) <= MAX_BYTES:
+                self._replace(draft, path, snapshot)
             else:
                 draft.put(path, update, ())
             self._entries = draft.entries.under(path)
@@ -118,6 +131,8 @@ class Document:
             draft.drop(self._entries)
             return
         shallow = self.loro.export(ExportMode.ShallowSnapshot(self.loro.oplog_frontiers))
+        if len(shallow) > MAX_BYTES:
+            return
         history = len(self.loro.export(ExportMode.Snapshot())) - len(shallow)
         if worth_truncating(history, len(shallow)) or (empty and history > len(shallow)):
             self._truncations, self._salt = self._truncations + 1, _hash(*draft.dot)

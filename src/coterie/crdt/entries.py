@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 from ..codec import ENCODER, record_decoder
@@ -24,6 +24,11 @@ __all__ = ["EMPTY", "Change", "Delta", "Draft", "Entries", "Entry", "merge", "pa
 Change: TypeAlias = tuple[bytes, tuple[Dot, ...], bytes | None]
 """A path, the dots of the entries that are removed there, and the content of the new entry, if any."""
 
+_CLEAR = b"*"
+"""A change whose path starts with this removes, under the rest of its path, every entry up to its dots,
+except tombstones. So the delta that clears a large set is small."""
+
+_MAX_LISTED = 64
 _MAX_PACKED_ENTRIES = 8
 _MAX_PACKED_BYTES = 1024
 
@@ -62,7 +67,7 @@ class Delta(NamedTuple):
         writer, number = dot
         changes: dict[bytes, Change] = {}
         for path, written, content in _read_changes(data):
-            paths.check(path, content)
+            paths.check(path.removeprefix(_CLEAR) if content is None else path, content)
             replaced = []
             for each in written:
                 old = (writer, number - each) if isinstance(each, int) else each
@@ -122,6 +127,9 @@ class Entries:
         root = self.root
         (writer, number), changes = delta
         for path, replaced, content in changes:
+            if content is None and path.startswith(_CLEAR):
+                root = _cleared(Entries(root), path[1:], VersionVector(replaced)).root
+                continue
             for dot in replaced:
                 root = tree.remove(root, (path, dot[0], dot[1]))
             if content is not None:
@@ -144,6 +152,14 @@ class Entries:
 
 
 EMPTY: Entries = Entries()
+
+
+def _cleared(entries: Entries, prefix: bytes, seen: VersionVector) -> Entries:
+    return Entries.of(
+        entry
+        for entry in entries
+        if entry[3] == paths.TOMBSTONE or not (entry[0].startswith(prefix) and seen.covers(entry[1:3]))
+    )
 
 
 def merge(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> Entries:
@@ -193,21 +209,31 @@ class Draft:
         """
         root, dot = self.entries.root, self.dot
         earlier = self._changes.pop(path, None)
-        replaced = earlier[1] if earlier else ()
+        replaced = list(earlier[1]) if earlier else []
         for entry in self.entries.at(path) if over is None else over:
             root = tree.remove(root, entry[:3])
             if entry[1:3] != dot:
-                replaced += (entry[1:3],)
+                replaced.append(entry[1:3])
         if content is not None:
             root = tree.insert(root, (path, dot[0], dot[1], content))
         if replaced or content is not None:
-            self._changes[path] = path, replaced, content
+            self._changes[path] = path, tuple(replaced), content
         self.entries = Entries(root)
 
     def drop(self, entries: Iterable[Entry]) -> None:
         """Remove `entries`."""
-        for entry in entries:
-            self.put(entry[0], None, (entry,))
+        for path, group in groupby(entries, lambda entry: entry[0]):
+            self.put(path, None, group)
+
+    def clear(self, prefix: bytes) -> None:
+        """Remove the entries under `prefix`, except tombstones."""
+        doomed = [entry for entry in self.entries.under(prefix) if entry[3] != paths.TOMBSTONE]
+        seen = VersionVector(sorted(entry[1:3] for entry in doomed if entry[1:3] != self.dot))
+        if seen and len(doomed) > _MAX_LISTED:
+            self._changes[_CLEAR + prefix] = _CLEAR + prefix, tuple(seen.items()), None
+            self.entries = _cleared(self.entries, prefix, seen)
+            doomed = [entry for entry in doomed if entry[1:3] == self.dot]
+        self.drop(doomed)
 
     def finish(self) -> tuple[Delta | None, Entries]:
         """Return the delta, or None if nothing changed, and the new entries."""

@@ -14,6 +14,7 @@ from typing import (
     Self,
     TypedDict,
     TypeVar,
+    cast,
     get_args,
     get_origin,
     get_type_hints,
@@ -34,7 +35,7 @@ _typed_dict: Any = TypedDict
 _UNTYPED = codec_for(Any)
 
 
-class Mergeable(Portable):
+class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not hashable
     """A value of an eventual or causal map: concurrent changes to it merge without coordination.
 
     `get` returns a snapshot, which never changes. Only the draft that `update` passes to its function can be
@@ -117,11 +118,11 @@ class Mergeable(Portable):
 
     @classmethod
     def __portable_type__(cls) -> Any:
-        return _portable(cls)[1]
+        return _portable(cast("Any", cls))[1]
 
     @classmethod
     def __from_portable__(cls, plain: Any) -> Any:
-        kind = _portable(cls)[0]
+        kind = _portable(cast("Any", cls))[0]
         return kind.view(kind.update(EMPTY, lambda draft: draft._restore(plain), (1, 1), 0)[1])
 
     def __deepcopy__(self, memo: object) -> Self:
@@ -131,8 +132,6 @@ class Mergeable(Portable):
         if isinstance(other, Mergeable):
             return other._tag == self._tag and bool(self._plain() == other._plain())
         return bool(self._plain() == other)
-
-    __hash__: ClassVar[None] = None  # type: ignore[assignment]
 
     def __bool__(self) -> bool:
         return bool(self._plain())
@@ -303,7 +302,8 @@ def _check_result(result: object, *, changed: bool) -> None:
         raise InvalidArgument(
             "the function of `update` must not be async", hint="await what you need before you call `update`"
         )
-    if not changed and not isinstance(result, bool | tuple | list | Mergeable):
+    results = result if isinstance(result, tuple | list) else [result]  # As in `lambda r: (r.a.add(), ...)`.
+    if not changed and not all(isinstance(each, bool | Mergeable | None) for each in results):
         raise InvalidArgument(
             "the function of `update` returned a value, but did not change its draft",
             hint="call a method of the draft, as in `lambda cart: cart.add('apple')`",

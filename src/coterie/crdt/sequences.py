@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from ..errors import CorruptData, InvalidArgument, InvalidConfiguration
 from . import paths
 from .dots import VersionVector
-from .entries import Draft
+from .entries import Draft, Entry
 from .kinds import Kind, Mergeable, elements_of
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Ordered(Mergeable):
         draft, path = self._draft(), self._kind.path
         if path not in draft.documents:
             document = draft.documents[path] = self._load()
-            document.begin(draft, empty=self._container(document).is_empty())
+            document.begin(draft, self._container(document))
         container = self._container(draft.documents[path])
         length = len(container)
         if type(index) is not int or type(count) is not int or not 0 <= index <= index + count <= length:
@@ -80,10 +80,10 @@ class Ordered(Mergeable):
             )
         return container
 
-    def _stranded(self) -> bool:
+    def _stranded(self) -> list[Entry]:
         document = self._load()
         document.release()
-        return bool(document.stranded)
+        return document.stranded
 
     def _truncate(self, stable: VersionVector) -> None:
         if all(stable.covers(entry[1:3]) for entry in self._own()):

@@ -21,7 +21,7 @@ __all__ = ["AddWinsSet", "RemoveWinsSet"]
 E = TypeVar("E")
 
 
-class _Set(Mergeable, Set[E], Generic[E]):
+class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
     __slots__ = ()
     _removal: ClassVar[bytes | None]
 
@@ -46,6 +46,8 @@ class _Set(Mergeable, Set[E], Generic[E]):
     def clear(self) -> None:
         """Remove all elements that this node has seen."""
         draft = self._draft()
+        if self._removal is None:
+            draft.clear(self._kind.path)
         for path in self._members():
             draft.put(path, self._removal)
 
@@ -88,8 +90,6 @@ class _Set(Mergeable, Set[E], Generic[E]):
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Set) and len(self) == len(other) and all(each in self for each in other)
-
-    __hash__: ClassVar[None] = None  # type: ignore[assignment]
 
     @classmethod
     def _from_iterable(cls, elements: Iterable[Any], /) -> frozenset[Any]:

@@ -23,6 +23,7 @@ __all__ = ["collect", "conflicts", "delete", "is_absent", "render"]
 _TYPES: dict[bytes, type[Mergeable]] = {
     cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet, Sequence, Text)
 }
+_MAX_COLLECTED_BYTES = 64 * 1024
 _WITHOUT_TOMBSTONES = {paths.ADD_WINS, paths.FLAG, paths.MULTI_VALUE, paths.REGISTER}
 
 
@@ -41,9 +42,10 @@ def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
         if isinstance(value, Counter):
             value.reset()
         elif isinstance(value, Ordered):
+            draft.drop(value._stranded())
             value.clear()
         else:
-            draft.drop(entry for entry in value._own() if entry[3] != TOMBSTONE)
+            draft.clear(value._kind.path)
     return draft.finish()
 
 
@@ -63,7 +65,7 @@ def conflicts(entries: Entries) -> int:
             start = STAMP_BYTES if isinstance(value, Register) else 0
             found += len({entry[3][start:] for entry in value._own()}) > 1
         elif isinstance(value, Ordered):
-            found += value._stranded()
+            found += bool(value._stranded())
     return found
 
 
@@ -86,8 +88,9 @@ def collect(
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
+    One call does a bounded amount, so repeat it until it returns no delta.
     """
-    draft = Draft(entries, dot)
+    draft, room = Draft(entries, dot), _MAX_COLLECTED_BYTES
     for value in _values(draft):
         if isinstance(value, Counter):
             value._fold(stable, ended)
@@ -98,5 +101,8 @@ def collect(
             tombstones = [entry for entry in value._own() if entry[3] == TOMBSTONE]
             recent = {entry[0] for entry in tombstones if not stable.covers(entry[1:3])}
             for path in sorted({entry[0] for entry in tombstones} - recent):
+                if room <= 0:
+                    break
+                room -= len(path) + 16 * len(entries.at(path))
                 draft.put(path, None)  # This also removes the additions that lost against the tombstone.
     return draft.finish()

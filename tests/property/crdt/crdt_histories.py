@@ -207,6 +207,12 @@ class History:
 def run_seeds(name: str, seeds: int) -> None:
     for seed in range(seeds):
         draw = random.Random(seed)
+        if name == "counter":  # Resets are too frequent below for totals to last until they are folded.
+            ended = [(action, at, draw.randrange(100)) for at in (0, 1) * 3 for action in ("add", "restart")]
+            actions = draw.choices(["collect", "gossip", "pull", "remove", "restart"], [8, 2, 5, 2, 1], k=20)
+            History(
+                name, ended + [(each, draw.randrange(3), draw.randrange(100)) for each in actions]
+            ).settle()
         History(
             name, [(draw.choice(ACTIONS), draw.randrange(3), draw.randrange(100)) for _ in range(70)]
         ).settle()

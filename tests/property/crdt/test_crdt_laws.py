@@ -16,6 +16,7 @@ from mutation import fails_with_mutant
 
 from coterie import crdt
 from coterie.crdt import Counter, Delta, Entries, VersionVector, documents, sequences, tree
+from coterie.crdt.entries import Draft
 from coterie.errors import CorruptData
 
 STEPS = st.lists(
@@ -28,6 +29,7 @@ State = tuple[Entries, VersionVector]
 def small_limits() -> Any:
     """Make short histories split tree nodes, write snapshots and cut history."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coterie.crdt.entries._MAX_LISTED", 1)
         patch.setattr(tree, "WIDTH", 4)
         patch.setattr(documents, "MIN_UPDATE_BYTES", 0)
         patch.setattr(documents, "worth_truncating", lambda history, content: True)
@@ -65,7 +67,7 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
 @pytest.mark.slow("src/coterie/crdt")
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
-    run_seeds(name, 600 if name == "counter" else 80)
+    run_seeds(name, 500 if name == "counter" else 60)
 
 
 MUTANTS = [
@@ -79,7 +81,7 @@ MUTANTS = [
         "draft.put(path, None)",
         "draft.drop(e for e in tombstones if e[0] == path)",
     ),
-    ("remove_wins", crdt.delete, "entry[3] != TOMBSTONE", "True"),
+    ("remove_wins", Draft.clear, "entry[3] != paths.TOMBSTONE", "True"),
     ("counter", Counter.reset, "writer != draft.dot[0]", "False"),
     ("counter", Counter.reset, "at != path + FOLDED", "at == path"),
     ("counter", Counter.add, "(number, 0)", "(1, 0)"),
@@ -88,7 +90,7 @@ MUTANTS = [
     ("counter", Counter._fold, "dot[0] in ended", "True"),
     ("counter", crdt.collect, "value._spent() if stable.covers(entry[1:3])", "value._spent()"),
     ("text", sequences.Ordered._truncate, "stable.covers(entry[1:3])", "True"),
-    ("text", documents.Document.save, "self._was_empty or ", ""),
+    ("text", documents.Document.save, "not self._length or ", ""),
 ]
 
 

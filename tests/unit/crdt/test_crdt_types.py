@@ -1,0 +1,281 @@
+"""How the mergeable types treat their users: drafts, errors, elements, sizes, and other versions."""
+
+from __future__ import annotations
+
+import random
+import sys
+import tracemalloc
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import pydantic
+import pytest
+
+from coterie import (
+    AddWinsSet,
+    Counter,
+    Flag,
+    MultiValue,
+    Record,
+    Register,
+    RemoveWinsSet,
+    Sequence,
+    Text,
+    crdt,
+)
+from coterie.codec import codec_for
+from coterie.codec.schemas import Schemas
+from coterie.crdt import EMPTY, Delta, Entries, VersionVector, documents, kind_of, sequences
+from coterie.crdt.shapes import mismatch, shape_of
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, TooLarge
+
+
+@dataclass
+class Item:
+    sku: str
+
+
+@dataclass
+class ColoredItem:
+    sku: str
+    color: str = ""
+
+
+@dataclass
+class PricedItem:
+    sku: str
+    price: int
+
+
+class Model(pydantic.BaseModel):
+    at: datetime
+
+
+class Stats(Record):
+    likes: Counter
+
+
+class Post(Stats):
+    body: Text
+    tags: AddWinsSet[Item]
+    stats: Stats
+
+
+class Loop(Record):
+    next: Loop
+
+
+class Key:
+    """One key at one replica."""
+
+    def __init__(self, tp: Any, writer: int = 1) -> None:
+        self.kind, self.writer, self.entries, self.seen = kind_of(tp), writer, EMPTY, VersionVector()
+
+    def write(self, make: Callable[[Entries, crdt.Dot], tuple[Delta | None, Entries]]) -> int:
+        """Return the size of the delta."""
+        dot = self.seen.next(self.writer)
+        delta, self.entries = make(self.entries, dot)
+        self.seen.add(dot)
+        return len(delta.encode()) if delta else 0
+
+    def update(self, fn: Callable[[Any], object]) -> int:
+        return self.write(lambda entries, dot: self.kind.update(entries, fn, dot, 0))
+
+    def put(self, value: object) -> Key:
+        self.update(lambda draft: self.kind.assign(draft, value))
+        return self
+
+    def collect(self) -> int:
+        return self.write(lambda entries, dot: crdt.collect(entries, dot, self.seen))
+
+    def take(self, other: Key) -> Key:
+        self.entries = crdt.merge(self.entries, self.seen, other.entries, other.seen)
+        self.seen.join(other.seen)
+        return self
+
+    @property
+    def value(self) -> Any:
+        return self.kind.view(self.entries)
+
+
+def test_only_an_open_draft_can_change() -> None:
+    key, drafts = Key(Post).put({"likes": 1, "body": "a"}), list[Post]()
+    before = key.value
+    key.update(lambda post: (post.likes.add(), post.body.append("b"), drafts.append(post)))
+    for post in (key.value, *drafts):
+        for change in (post.likes.add, post.body.clear, post.tags.clear):
+            with pytest.raises(InvalidArgument, match="read-only snapshot"):
+                change()
+    with pytest.raises(ZeroDivisionError):
+        key.update(lambda post: (post.likes.add(), post.body.append("c"), 1 / 0))
+    assert (key.value.likes, key.value.body, before.likes, before.body) == (2, "ab", 1, "a")
+
+
+async def _asynchronous(_: object) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("tp", "fn", "message"),
+    [
+        (Counter, _asynchronous, "must not be async"),
+        (Counter, lambda c: c.value + 1, "did not change its draft"),
+        (Counter, lambda c: c.add(0.5), "adds integers"),
+        (Counter, lambda c: c.add(2**63), "64 bits"),
+        (Counter, lambda _: Counter(), "cannot create"),
+        (AddWinsSet[str], lambda s: s | {"a"}, "did not change its draft"),
+        (AddWinsSet[str], lambda s: s.add(1), "not a valid str"),
+        (Sequence[int], lambda s: [*s, 1], "did not change its draft"),
+        (Register[int], lambda r: r.set(2**70), "cannot store"),
+        (Register[int], lambda r: setattr(r, "value", 1), None),
+        (Stats, lambda s: setattr(s, "likes", 1), "cannot assign"),
+        (Text, lambda t: t.insert(1, "a"), "outside a Text of length 0"),
+        (Text, lambda t: t.append("\ud800"), "cannot store"),
+        (Sequence[int], lambda s: s.move(0, 0), "outside"),
+    ],
+)
+def test_a_wrong_edit_is_refused(tp: Any, fn: Any, message: str | None) -> None:
+    with pytest.raises(InvalidArgument if message else AttributeError, match=message):
+        Key(tp).update(fn)
+
+
+@pytest.mark.parametrize(
+    ("tp", "message"),
+    [
+        (int, "cannot merge"),
+        (AddWinsSet, "does not say what it holds"),
+        (Sequence, "does not say what it holds"),
+        (Register[Counter], "do not merge"),
+        (Record, "no fields"),
+        (Loop, "contains itself"),
+        (Post, "needs the library loro"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(tp: Any, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sequences, "has_loro", lambda: False)
+    with pytest.raises(InvalidConfiguration, match=message):
+        kind_of(tp)
+
+
+@pytest.mark.parametrize(
+    ("tp", "plain", "json"),
+    [
+        (Counter, 3, "3"),
+        (Flag, True, "true"),
+        (Register[bytes], b"a", '"YQ=="'),
+        (Register[int], None, "null"),
+        (MultiValue[str], "a", '["a"]'),
+        (
+            RemoveWinsSet[Model],
+            [Model(at=datetime(2026, 1, 1, tzinfo=UTC))],
+            '[{"at":"2026-01-01T00:00:00Z"}]',
+        ),
+        (Sequence[dict[int, int]], [{1: 2}], '[{"1":2}]'),
+        (
+            Post,
+            {"body": "a", "tags": [Item("b")]},
+            '{"likes":0,"body":"a","tags":[{"sku":"b"}],"stats":{"likes":0}}',
+        ),
+    ],
+)
+def test_a_value_travels_as_plain_data(tp: Any, plain: object, json: str) -> None:
+    value, codec = Key(tp).put(plain).value, codec_for(tp)
+    assert codec.encode_json(value).decode() == json
+    assert codec.decode_json(json) == codec.decode(codec.encode(value)) == Key(tp).put(value).value == value
+    assert Schemas([tp]).of(tp)
+
+
+def test_a_set_reads_like_a_frozenset_and_equal_elements_are_one() -> None:
+    value = Key(AddWinsSet[float]).put([1, 1.0, 2]).value
+    assert (repr(value), value - {1}, {3} | value) == ("AddWinsSet({1.0, 2.0})", {2}, {1, 2, 3})
+    assert value == {1, 2} != value & {1}
+    assert "a" not in value
+    assert len(Key(AddWinsSet[dict[str, int]]).put([{"a": 1, "b": 2}, {"b": 2, "a": 1}]).value) == 1
+
+
+def test_elements_and_records_can_gain_fields() -> None:
+    old = Key(AddWinsSet[Item]).put([Item("a")])
+    new = Key(AddWinsSet[ColoredItem], 2).put([ColoredItem("a"), ColoredItem("b", "red")]).take(old)
+    assert len(new.value) == 2
+    old.take(new).update(lambda items: items.remove(Item("b")))
+    assert list(new.take(old).value) == [ColoredItem("a")]
+    with pytest.raises(CorruptData, match="missing required field `price`"):
+        kind_of(AddWinsSet[PricedItem]).check(new.entries)
+
+    post = Key(Post).put({"body": "kept"})
+    post.take(Key(Stats, 2).take(post).put({"likes": 1}))
+    assert (post.value.body, post.value.likes) == ("kept", 1)
+
+
+@pytest.mark.parametrize(
+    ("here", "there", "reason"),
+    [
+        (Post, Stats, ""),
+        (Register[Item], Register[ColoredItem | None], ""),
+        (Counter, Stats, "`value` is Counter here, but Record there"),
+        (AddWinsSet[list[int]], AddWinsSet[list[str]], "`value[][]` is int here, but str there"),
+        (Register[int | None], Register[str | None], "`value[]` is int | none here, but none | str there"),
+        (Register[PricedItem], Register[Item], "`value[].price` exists only here, and has no default"),
+    ],
+)
+def test_which_types_can_share_a_map(here: Any, there: Any, reason: str) -> None:
+    ours, theirs = shape_of(kind_of(here)), shape_of(kind_of(there))
+    assert (mismatch(ours, theirs), bool(mismatch(theirs, ours))) == (reason, bool(reason))
+
+
+def test_small_keys_take_little_memory_and_large_sets_are_not_copied() -> None:
+    assert sys.getsizeof(crdt.pack(Key(Counter, 2**61).put(5).entries)) < 60
+    key = Key(AddWinsSet[int]).put(range(20_000))
+    tracemalloc.start()
+    size = key.update(lambda numbers: numbers.add(-1))
+    allocated = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert size < 10
+    assert allocated < 20_000
+    assert key.write(crdt.delete) < 20
+    assert not key.entries
+
+
+def test_concurrent_moves_do_not_duplicate_and_concurrent_rewrites_both_count() -> None:
+    a = Key(Sequence[int]).put([1, 2, 3])
+    b = Key(Sequence[int], 2).take(a)
+    a.update(lambda items: items.move(0, 2))
+    b.update(lambda items: (items.move(0, 1), items.__setitem__(1, 9)))
+    assert a.take(b).value == b.take(a).value
+    assert (sorted(a.value), a.value[-3], a.value[:1]) == ([2, 3, 9], 2, [2])
+    a = Key(Text).put("one two three")
+    b = Key(Text, 2).take(a).put("one 2 three")
+    assert a.put("1 two 3").take(b).value == "1 2 3"
+
+
+def test_text_has_small_deltas_and_the_same_bytes_each_time() -> None:
+    keys = [Key(Text).put(random.Random(0).randbytes(3000).hex()) for _ in range(2)]
+    for key in keys:
+        assert sum(key.update(lambda text: text.append("x")) for _ in range(500)) < 500 * 150
+        assert len(key.entries) < 250
+    assert keys[0].entries == keys[1].entries
+
+
+def test_history_is_cut_and_an_edit_that_depends_on_it_is_reported_as_a_conflict() -> None:
+    key, draw = Key(Text).put("start"), random.Random(0)
+    forgotten = Key(Text, 2).take(key).put("start late")
+    for _ in range(60):
+        key.put(draw.randbytes(5000).hex()).collect()
+        assert len(key.entries.encode()) < 2 * documents.MIN_HISTORY_BYTES
+    key.put("end").take(forgotten)
+    assert (key.value, crdt.conflicts(key.entries)) == ("end", 1)
+    assert key.take(forgotten.take(key).put("end, again")).value == "end, again"
+    key.write(crdt.delete)
+    assert not crdt.conflicts(key.entries)
+
+
+def test_a_text_at_its_limit_can_still_shrink(monkeypatch: pytest.MonkeyPatch) -> None:
+    passage = random.Random(0).randbytes(10_000).hex()
+    key = Key(Text).put(passage)
+    monkeypatch.setattr(documents, "MAX_BYTES", 10_000)
+    monkeypatch.setattr(documents, "MIN_UPDATE_BYTES", -100_000)
+    with pytest.raises(TooLarge, match="with its history"):
+        key.put(passage + "!")
+    key.put("").collect()
+    assert key.put("short").value == "short"
