@@ -11,6 +11,8 @@ import msgspec
 from msgspec import inspect
 
 from ..codec import EncryptionKeys, codec_for, fields_of, parts, type_name
+from ..crdt.shapes import mismatch, shape_of
+from ..replication import MergedMap
 from ..services import MethodSpec, ParameterSpec
 from ..services.contracts import Export
 from ..topics import Topic
@@ -46,6 +48,7 @@ def compare(old: App, new: App) -> list[Change]:
         _services,
         _exports,
         _maps,
+        _merged_maps,
         _configs,
         _functions,
         _workflows,
@@ -143,6 +146,22 @@ def _maps(old: App, new: App) -> Iterator[Change]:
     yield from _stored("map", before, after, put)
     for name in before.keys() & after.keys():
         yield from _protection(f"the map {name!r}", old.maps[name], new.maps[name])
+
+
+def _merged_maps(old: App, new: App) -> Iterator[Change]:
+    before, after = old.declared(MergedMap), new.declared(MergedMap)
+    for name in (before.keys() & new.maps.keys()) | (after.keys() & old.maps.keys()):
+        yield Change(Verdict.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name")
+    for name in before.keys() & after.keys():
+        what, a, b = f"the map {name!r}", before[name], after[name]
+        yield from _protection(what, a, b)
+        if a.logs != b.logs:
+            yield Change(Verdict.BREAKS, what, "its consistency or partitioning has changed: use a new name")
+        elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
+            yield Change(Verdict.BREAKS, what, f"new nodes will not start beside old ones: {reason}")
+        else:
+            for path in sorted(a.kind.codecs.keys() & b.kind.codecs.keys()):
+                yield from _type(what, a.kind.codecs[path].info, b.kind.codecs[path].info)
 
 
 def _encryption(what: str, old: EncryptionKeys | None, new: EncryptionKeys | None) -> Iterator[Change]:

@@ -7,7 +7,7 @@ from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
 from .sequences import Sequence, Text
 from .sets import AddWinsSet, RemoveWinsSet
-from .untyped import collect, conflicts, delete, is_absent, render
+from .untyped import collect, conflicts, delete, is_absent, leaves_garbage, may_have_garbage, render
 
 __all__ = [
     "EMPTY",
@@ -32,6 +32,8 @@ __all__ = [
     "delete",
     "is_absent",
     "kind_of",
+    "leaves_garbage",
+    "may_have_garbage",
     "meet",
     "merge",
     "pack",

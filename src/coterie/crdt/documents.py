@@ -97,6 +97,17 @@ class Document:
         waiting = [entry for entry in entries if not self._import([entry])]
         self.stranded = [entry for entry in waiting if not self._import([entry])]
 
+    def unrelated(self) -> Document | None:
+        """Return the stranded entries as a document, if they form one that shares no history with this one.
+
+        That happens when a node that does not have the key yet writes to it after its history was cut.
+        """
+        other = Document(None)
+        other._salvage(self.stranded)
+        other._entries = tuple(entry for entry in self.stranded if entry not in other.stranded)
+        ours, theirs = (each.loro.oplog_vv.to_spans().inner().keys() for each in (self, other))
+        return other if theirs and ours.isdisjoint(theirs) else None
+
     def begin(self, draft: Draft, container: Sized) -> None:
         """Prepare for edits of `container` by the writer of `draft`."""
         if self._base is None:
@@ -129,6 +140,9 @@ class Document:
         """Drop the history if that is worthwhile. All entries must be stable."""
         if empty and not self._truncations:
             draft.drop(self._entries)
+            return
+        if not empty and not worth_truncating(self._size, 0):
+            self.release()
             return
         shallow = self.loro.export(ExportMode.ShallowSnapshot(self.loro.oplog_frontiers))
         if len(shallow) > MAX_BYTES:

@@ -219,6 +219,12 @@ class Kind(Generic[M]):
             found |= field.description
         return found
 
+    @property
+    def codecs(self) -> dict[bytes, Codec[Any]]:
+        """The codec of the elements of each field, by its path."""
+        inner = {path: codec for field in self.fields.values() for path, codec in field.codecs.items()}
+        return inner or {self.path: self.codec}
+
     def view(self, entries: Entries | Draft) -> M:
         """Return the value that `entries` hold, in O(1)."""
         value = object.__new__(self.cls)

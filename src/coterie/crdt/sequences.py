@@ -86,9 +86,18 @@ class Ordered(Mergeable):
         return document.stranded
 
     def _truncate(self, stable: VersionVector) -> None:
-        if all(stable.covers(entry[1:3]) for entry in self._own()):
-            empty = not self
-            self._load().truncate(self._draft(), self._kind.path, empty=empty)
+        if not all(stable.covers(entry[1:3]) for entry in self._own()):
+            return
+        draft, document = self._draft(), self._load()
+        if (other := document.unrelated()) is not None:
+            draft.drop(other._entries)
+            self._extend(self._container(other))
+        else:
+            document.truncate(draft, self._kind.path, empty=self._container(document).is_empty())
+
+    def _extend(self, container: Any) -> None:
+        """Append the content of another document."""
+        raise NotImplementedError
 
     def _check(self) -> None:
         if self._stranded():
@@ -149,6 +158,9 @@ class Text(Ordered):
 
     def _container(self, document: Document) -> Any:
         return document.loro.get_text("t")
+
+    def _extend(self, container: Any) -> None:
+        self.append(container.to_string())
 
     @classmethod
     def _plain_type(cls, kind: Kind[Any]) -> Any:
@@ -212,6 +224,10 @@ class Sequence(Ordered, abc.Sequence[E], Generic[E]):
 
     def _container(self, document: Document) -> Any:
         return document.loro.get_movable_list("s")
+
+    def _extend(self, container: Any) -> None:
+        for encoded in container.get_value():
+            self._edit().push(encoded)
 
     def _plain(self) -> list[E]:
         return list(map(self._kind.decode, self._read(lambda items: items.get_value())))

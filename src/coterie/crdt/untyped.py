@@ -18,7 +18,7 @@ from .registers import Flag, MultiValue, Register
 from .sequences import Ordered, Sequence, Text, has_loro
 from .sets import AddWinsSet, RemoveWinsSet
 
-__all__ = ["collect", "conflicts", "delete", "is_absent", "render"]
+__all__ = ["collect", "conflicts", "delete", "is_absent", "leaves_garbage", "may_have_garbage", "render"]
 
 _TYPES: dict[bytes, type[Mergeable]] = {
     cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet, Sequence, Text)
@@ -79,6 +79,31 @@ def render(entries: Entries) -> Any:
         except (CorruptData, TypeError):
             fields[name] = f"<a {value._kind.name} that JSON cannot show>"
     return fields if any(fields) else fields.get("")
+
+
+def leaves_garbage(kind: Kind[Any]) -> bool:
+    """Return whether values of a type ever need `collect`."""
+    return (
+        any(map(leaves_garbage, kind.fields.values()))
+        if kind.fields
+        else kind.cls._tag not in _WITHOUT_TOMBSTONES
+    )
+
+
+def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
+    """Return False for most keys in which `collect` would find nothing. It is much cheaper."""
+    for head in entries.heads():
+        if head.endswith(paths.COUNTER):
+            own = entries.under(head)
+            pending = any(entry[0] not in {head, head + paths.FOLDED} for entry in own)
+            if pending or sum(entry[1] in ended for entry in own) > 1:
+                return True
+        elif head.endswith(paths.REMOVE_WINS):
+            if any(entry[3] == TOMBSTONE for entry in entries.under(head)):
+                return True
+        elif head[-1:] not in _WITHOUT_TOMBSTONES:
+            return True
+    return False
 
 
 def collect(

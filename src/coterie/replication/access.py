@@ -17,6 +17,7 @@ from .local import LocalReplica, Row, State
 from .log import Mutator
 from .remote import RemoteReplica
 from .roster import ReplicaState, digest_of
+from .schema import incompatible
 
 if TYPE_CHECKING:
     from .block import ReplicationBlock
@@ -43,8 +44,7 @@ class Access:
 
     def now(self) -> float:
         """Return the time for a write, in seconds since 1970."""
-        storage = self._block.storage
-        return self._block.runtime.ports.clock.time() if storage is None else storage.now()
+        return self._block.clock.now()
 
     async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
         """Return the state of a key, merged from `quorum` replicas."""
@@ -199,13 +199,20 @@ class Access:
     def _attempts(self, log: str) -> Iterator[tuple[Source, bool]]:
         """Yield whom to ask for a log, and whether its copy must have caught up."""
         names = self._roster.owners(log)
+        for record in () if names else self._roster.records.values():
+            if name := self._roster.mismatched(record, log):
+                raise incompatible(
+                    name, f"the node {record.name}", self._roster.mismatches[record.name, name]
+                )
         if "#" not in log:  # Callers spread over the nodes, and each stays with its own.
             names = tuple(sorted(names, key=lambda name: digest_of((self._block.runtime.id, name))))
         owners = sorted(map(self._source, names), key=lambda each: each is not self._block.local)
         down = [each for each in owners if self._is_down(each)]
         yield from ((each, True) for each in owners if each not in down)
         for name, record in list(self._roster.records.items()):  # Former owners, while partitions move.
-            former = name not in names and record.state <= ReplicaState.AWAY and record.declares(log)
+            former = (
+                name not in names and record.state <= ReplicaState.AWAY and self._roster.shares(record, log)
+            )
             if former and not self._is_down(source := self._source(name)):
                 yield source, True
         yield from ((each, False) for each in owners if each not in down and not self._is_down(each))

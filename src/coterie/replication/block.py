@@ -13,6 +13,7 @@ import msgspec
 
 from ..background import Background, cancel_and_wait, wait_at_most
 from ..codec import EncryptionKeys, record_decoder
+from ..crdt.shapes import shape_of
 from ..detection import DetectionBlock
 from ..errors import Conflict, CoterieError, InvalidConfiguration, NotFound, Outcome, Unavailable
 from ..membership import Member, MembershipBlock
@@ -20,11 +21,14 @@ from ..repeats import Repeats
 from ..runtime import Block, Runtime
 from .access import Access
 from .directories import Orphans, open_storage
+from .garbage import COLLECT_S, Collector
 from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import Counters, Messenger
 from .remote import ReplicaServer
 from .roster import IN_CAUSAL_LOG, Replica, ReplicaState, Roster
+from .schema import check_types, incompatible
+from .skew import CheckedClock
 from .storage import Storage, family_of
 from .sync import Synchronizer, exchange_rosters
 
@@ -54,6 +58,11 @@ class ReplicationBlock(Block):
         self.roster: Roster = Roster(runtime.name if runtime.node else "")
         self.messenger: Messenger = Messenger(runtime)
         self.counters: Counters = self.messenger.counters
+        self.roster.shapes = {name: shape_of(each.kind) for name, each in self.maps.items()}
+        self.clock: CheckedClock = self.messenger.clock
+        self.uncollected: set[str] = set()
+        """The maps that keep their tombstones, because edge nodes may write to them."""
+        self._collector: Collector | None = None
         self.storage: Storage | None = None
         """This and the next two are None on a mere caller."""
         self.sync: Synchronizer | None = None
@@ -72,15 +81,18 @@ class ReplicationBlock(Block):
         if not self.runtime.node or not self.maps:
             return
         storage = self.storage = await open_storage(self.runtime, _families(self.maps.values()))
+        storage.now = self.clock.now
         self._load_roster(storage)
         logs = [name for each in self.maps.values() for name in each.logs]
         self.sync = Synchronizer(self.runtime, storage, self.roster, self.messenger, logs)
         self.local = LocalReplica(self.sync, self.roster, self.counters)
-        ReplicaServer(self.local, self.messenger, storage.new_writer)
+        server = ReplicaServer(self.local, self.messenger, storage.new_writer)
+        self._collector = Collector(self, storage, self.sync, server.finish_loans)
         await self._meet(self._strangers())
-        for record in self.roster.records.values():
-            if record.id in self._membership.view.members:
-                self._check_layout(record, f"the node {record.name}")
+        running = [each for each in self.roster.records.values() if each.id in self._membership.view.members]
+        for record in running:
+            self._check_layout(record, f"the node {record.name}")
+        self.roster.shapes = await check_types(self.maps, storage, running)
 
     def _load_roster(self, storage: Storage) -> None:
         if "roster" not in storage.meta:
@@ -109,13 +121,17 @@ class ReplicationBlock(Block):
         maps = {name: each.layout for name, each in self.maps.items()}
         me = Replica(runtime.name, runtime.id, runtime.address, self._seed, maps, runtime.config.zone)
         self.roster.on_change, self._started_at = sync.follow_roster, self._time()
-        self.roster.announce(msgspec.structs.replace(me, started=int(runtime.ports.clock.time())))
+        self.roster.announce(
+            msgspec.structs.replace(me, shapes=self.roster.shapes, started=int(runtime.ports.clock.time()))
+        )
         self.messenger.serve("roster", list[Replica], self._answer_roster)
         sync.wake()
         period_s = runtime.config.gossip_s or 0.5
         self._repeat("anti-entropy", period_s, partial(self._run_round, sync))
         self._repeat("looking for replicas", 2 * period_s, lambda: self._meet(self._strangers()))
         self._repeat("maintaining the replica", 1, partial(self._maintain, storage, sync))
+        if self._collector is not None:
+            self._repeat("collecting garbage", COLLECT_S, self._collector.run_round)
         self._repeat("adopting unused replicas", 5, Orphans(runtime, storage).adopt)
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):
@@ -143,6 +159,9 @@ class ReplicationBlock(Block):
                     "a replica at %s has or had this node's name: names must be unique", rival.address
                 )
             self.roster.announce(self.roster.records[self.roster.me])
+        for (node, name), reason in self.roster.mismatches.items():
+            if node in sync.peers and sync.peers[node].reachable and self._repeats.admit(name, self._time()):
+                _log.error("replication is suspended: %s", incompatible(name, f"the node {node}", reason))
         self._give_up_on_missing(sync)
 
     def _give_up_on_missing(self, sync: Synchronizer) -> None:

@@ -8,8 +8,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from ..codec import EncryptionKeys
-from ..errors import AlreadyExists, CorruptData
+from ..errors import AlreadyExists, CorruptData, InvalidConfiguration
 from ..runtime import NodeConfig, Runtime
+from .schema import check_stored
 from .storage import Storage, is_in_use
 
 __all__ = ["Orphans", "open_storage", "replicas_directory"]
@@ -75,7 +76,8 @@ class Orphans:
         orphan = Storage(directory, storage.families, entropy=self._entropy, now=storage.now)
         try:
             await orphan.load()
-        except (CorruptData, OSError) as error:
+            check_stored(storage, orphan)
+        except (CorruptData, InvalidConfiguration, OSError) as error:
             _log.warning("the unused replica in %s was not merged: %s", directory, error)
             return
         finally:

@@ -20,6 +20,7 @@ from ..ports.wire import Failure
 from ..runtime import Runtime
 from ..runtime.channels import Channels
 from .roster import digest_of
+from .skew import CheckedClock
 
 __all__ = ["TIMEOUT_S", "Counters", "Messenger"]
 
@@ -40,6 +41,8 @@ class Counters(msgspec.Struct):
     read_repairs: int = 0
     quorum_failures: int = 0
     hinted_writes: int = 0
+    collected: int = 0
+    """Writes that removed tombstones or history, or folded a counter."""
     handoffs: int = 0
     """Partitions that it dropped because their owners have all of them."""
 
@@ -52,6 +55,7 @@ class Messenger:
 
     def __init__(self, runtime: Runtime) -> None:
         self.counters: Counters = Counters()
+        self.clock: CheckedClock = CheckedClock(runtime.ports.clock)
         self.channels: Channels = Channels(runtime.ports.wire)
         self._runtime = runtime
 

@@ -68,7 +68,8 @@ class RemoteReplica:
     async def write(
         self, name: str, key: str, mutate: Mutator, *, quorum: int, wait_s: float, strict: bool
     ) -> State:
-        loan, dot, lent = await self._ask("borrow", (name, key, strict), tuple[int, Dot, bytes])
+        loan, dot, lent, now = await self._ask("borrow", (name, key, strict), tuple[int, Dot, bytes, float])
+        self._messenger.clock.follow(now)
         try:
             delta, entries = mutate(Entries.decode(lent), dot)
             encoded = b"" if delta is None else encode_delta(delta, key)
@@ -119,6 +120,7 @@ class ReplicaServer:
 
     def __init__(self, local: LocalReplica, messenger: Messenger, new_id: Callable[[], int]) -> None:
         self._local = local
+        self._clock = messenger.clock
         self._new_id = new_id
         self._loans: dict[int, _Loan] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -136,14 +138,20 @@ class ReplicaServer:
         entries, seen = await self._local.read(name, key, strict=strict)
         return entries.encode(), seen
 
-    async def _lend(self, request: tuple[str, str, bool]) -> tuple[int, Dot, bytes]:
+    async def _lend(self, request: tuple[str, str, bool]) -> tuple[int, Dot, bytes, float]:
         name, key, strict = request
         log, lock = self._local.log(name, strict=strict), self._locks.setdefault(key, asyncio.Lock())
         await lock.acquire()
         id_, dot, entries = self._new_id(), log.next_dot(log.lent_writer), log.latest(key)
         timer = asyncio.get_running_loop().call_later(LOAN_S, self._end, id_)
         self._loans[id_] = _Loan(log, key, dot, entries, log.rollbacks, lock, timer)
-        return id_, dot, entries.encode()
+        return id_, dot, entries.encode(), self._clock.now()
+
+    async def finish_loans(self) -> None:
+        """Return once the loans of this moment have ended, which takes at most `LOAN_S`."""
+        loans = set(self._loans)
+        while not loans.isdisjoint(self._loans):  # noqa: ASYNC110 - rare, and an event would cost every loan
+            await asyncio.sleep(0.01)
 
     def _end(self, id_: int) -> bool:
         """End a loan, and return whether it was still valid."""
@@ -165,13 +173,10 @@ class ReplicaServer:
             if not encoded:
                 return None, entries
             delta = Delta.decode(loan.dot, encoded)._replace(dot=dot)
-            for (
-                path,
-                replaced,
-                _,
-            ) in delta.changes:  # Every peer would refuse such a change, and all after it.
-                if not set(replaced) <= {entry[1:3] for entry in loan.entries.at(path)}:
-                    raise CorruptData("an update replaces an entry that the key never had")
+            lent = {entry[1:3] for entry in loan.entries}
+            # Every peer would refuse such a change, and all after it.
+            if not all(lent.issuperset(replaced) for _, replaced, _ in delta.changes):
+                raise CorruptData("an update replaces an entry that the key never had")
             return delta, entries.apply(delta)
 
         _, seen = await self._local.write(

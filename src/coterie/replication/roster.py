@@ -14,6 +14,8 @@ from typing import Annotated
 
 import msgspec
 
+from ..crdt.shapes import Shape, mismatch
+
 __all__ = [
     "CAUSAL",
     "IN_CAUSAL_LOG",
@@ -64,6 +66,8 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     """Seconds since 1970."""
     version: Annotated[int, msgspec.Meta(ge=0, le=2**53)] = 0
     state: ReplicaState = ReplicaState.ACTIVE
+    shapes: dict[Short, Shape] = {}
+    """The type of each map."""
 
     @property
     def rank(self) -> tuple[int, int, str]:
@@ -98,6 +102,10 @@ class Roster:
         self.records: dict[str, Replica] = {}
         self.rival: Replica | None = None
         """A record of this node's name that outranks its own, until the next `announce`."""
+        self.shapes: dict[str, Shape] = {}
+        """The type of each map in this process."""
+        self.mismatches: dict[tuple[str, str], str] = {}
+        """By node and map, why its type is incompatible with that in this process."""
         self.revision: int = 0
         self.digest: int = 0
         self.on_change: Callable[[], None] = lambda: None
@@ -135,10 +143,25 @@ class Roster:
         forgotten = [each for each in self.records.values() if each.state is ReplicaState.FORGOTTEN]
         for record in sorted(forgotten, key=lambda each: (each.started, each.name))[:-_MAX_FORGOTTEN]:
             del self.records[record.name]
+        self.mismatches = {
+            (record.name, name): reason
+            for record in self.records.values()
+            for name, shape in record.shapes.items()
+            if (ours := self.shapes.get(name, shape)) != shape and (reason := mismatch(ours, shape))
+        }
         self.revision += 1
         self.digest = digest_of(sorted((name, each.rank) for name, each in self.records.items()))
         self._owners.clear()
         self.on_change()
+
+    def shares(self, record: Replica, log: str) -> bool:
+        """Return whether a node declares a log, with types that let this process exchange data with it."""
+        return record.declares(log) and not self.mismatched(record, log)
+
+    def mismatched(self, record: Replica, log: str) -> str:
+        """Return a map of a log that has an incompatible type on a node, or "" if there is none."""
+        names = (name for node, name in self.mismatches if node == record.name)
+        return next((name for name in names if log in logs_of(name, record.maps.get(name, 0))), "")
 
     def owners(self, log: str) -> tuple[str, ...]:
         """Return the nodes that should hold a log, the preferred one first.
@@ -148,7 +171,7 @@ class Roster:
         """
         if log not in self._owners:
             last = ReplicaState.ACTIVE if "#" in log else ReplicaState.AWAY
-            able = [each for each in self.records.values() if each.state <= last and each.declares(log)]
+            able = [each for each in self.records.values() if each.state <= last and self.shares(each, log)]
             able.sort(key=lambda each: (digest_of((log, each.seed)), each.name))
             zones, turns = Counter[str](), dict[str, int]()
             for record in able:

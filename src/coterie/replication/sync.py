@@ -98,6 +98,8 @@ class Peer:
     """When it last answered, in seconds since 1970."""
     clock_offset_s: float | None = None
     """How far its clock is ahead of this node's."""
+    clock_origin_s: float = 0
+    """See `CheckedClock`."""
     views: dict[str, _View] = field(default_factory=dict[str, _View])
     survey: bool = True
     """Whether the next request asks for all its version vectors."""
@@ -189,6 +191,7 @@ class Synchronizer:
     def run_round(self, gossiped: Callable[[str], int]) -> None:
         """Begin a round of anti-entropy. `gossiped` returns the latest digest of the node with an id."""
         self._rounds += 1
+        self._check_clock()
         self._transfers.expire()
         self._overdue = self._recent
         self._recent = {name: log.seen.copy() for name, log in self._logs.items() if log.seen}
@@ -320,13 +323,15 @@ class Synchronizer:
         reply = await self._messenger.ask(peer.record, "sync", request, Reply)
         peer.contact_at = self._clock.time()
         peer.clock_offset_s = reply.time_ms / 1000 + (self._clock.monotonic() - began) / 2 - peer.contact_at
+        peer.clock_origin_s = peer.contact_at + peer.clock_offset_s - self._clock.boottime()
         for name in request.logs:
-            if (report := reply.logs.get(name)) is None:
+            if (report := reply.logs.get(name)) is None or self._roster.mismatched(peer.record, name):
                 peer.views.pop(name, None)
                 continue
             view = peer.views.get(name)
             if view is None or view.epoch != report.epoch:
                 view = peer.views[name] = _View(report.epoch)
+                peer.survey = True  # It may have restarted with other types, which its roster shows.
                 self._overdue[name] = self._recent[name] = self._logs[name].seen.copy()
             view.seen.join(report.raised)
             view.revision, view.refusal = report.revision, report.refusal
@@ -340,6 +345,14 @@ class Synchronizer:
         if peer.failures or not request.survey:
             peer.problem = max((report.refusal for report in reply.logs.values()), default="")
         peer.reachable, peer.failures = True, 0
+        if request.survey:
+            self._check_clock()
+
+    def _check_clock(self) -> None:
+        """Compare this machine's clock with those of the peers, once each has answered or failed."""
+        peers = self.peers.values()
+        if all(peer.reachable or peer.failures for peer in peers):
+            self._messenger.clock.compare([peer.clock_origin_s for peer in peers if peer.reachable])
 
     async def _answer(self, request: Request) -> Reply:
         peer = self.peers.get(request.sender)

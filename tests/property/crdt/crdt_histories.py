@@ -137,7 +137,9 @@ class History:
                 for each in self.nodes:
                     self.pull(node, each)
                 stable = crdt.meet(each.seen for each in self.nodes)
+                collectable = crdt.may_have_garbage(node.entries, node.ended)
                 self.write(node, lambda dot: crdt.collect(node.entries, dot, stable, node.ended))
+                assert collectable or not self.log[-1].changes
             case "delete":
                 self.note(node, "", action, None, 0)
                 self.write(node, lambda dot: crdt.delete(node.entries, dot))

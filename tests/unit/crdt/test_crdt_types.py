@@ -279,3 +279,15 @@ def test_a_text_at_its_limit_can_still_shrink(monkeypatch: pytest.MonkeyPatch) -
         key.put(passage + "!")
     key.put("").collect()
     assert key.put("short").value == "short"
+
+
+@pytest.mark.parametrize(("tp", "plain"), [(Text, str), (Sequence[str], list)])
+def test_what_an_empty_replica_writes_after_a_cut_is_appended(
+    tp: Any, plain: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(documents, "worth_truncating", lambda history, content: True)
+    key = Key(tp).put(plain("xy")).put(plain("ab"))
+    key.collect()
+    assert crdt.conflicts(key.take(Key(tp, 2).put(plain("c")).put(plain("cd"))).entries)
+    key.collect()
+    assert (key.value, crdt.conflicts(key.entries)) == (plain("abcd"), 0)

@@ -1,0 +1,200 @@
+"""`Collector`: removes tombstones and text history, and folds the counter totals of writers that have ended.
+
+The first owner of a log collects, with ordinary writes. To learn which changes are causally stable, it asks
+every replica for a barrier: its version vector before and after it finishes the updates in progress. Once
+everything up to `after` has arrived, no change can follow that is concurrent with what all had seen `before`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ..codec import ENCODER, record_decoder
+from ..crdt import VersionVector, collect, leaves_garbage, may_have_garbage, meet
+from ..errors import CoterieError, TooLarge, Unavailable
+from .history import Numbers
+from .log import ReplicaLog
+from .messenger import TIMEOUT_S
+from .remote import LOAN_S
+from .storage import Storage
+from .sync import Synchronizer
+
+if TYPE_CHECKING:
+    from .block import ReplicationBlock
+
+__all__ = ["COLLECT_S", "Collector"]
+
+COLLECT_S = 10.0
+MAX_KEYS = 20_000
+"""How many changed keys of a log are remembered, and how many others a round scans."""
+_SLICE = 200
+_FIRST_EDGE_WRITER = 2**62
+_read_writers = record_decoder(tuple[int, list[int]], "the former writers of a replica")
+
+
+class Barrier(msgspec.Struct, frozen=True, array_like=True):
+    """A replica's answer for one log."""
+
+    before: Numbers
+    after: Numbers
+    used: list[int]
+    """The writers that it has used. Those that are not `active` have ended."""
+    active: list[int]
+    roster: int
+
+
+class _Backlog:
+    """The keys of a log that may have garbage. If too many change, a scan finds them instead."""
+
+    def __init__(self, log: ReplicaLog, maps: list[str]) -> None:
+        self.log, self.maps = log, maps
+        self.leading = False
+        self.roster = 0
+        self.keys: dict[str, None] = {}
+        self.scan_due = False
+        self._scan: Iterator[str] | None = None
+        log.listeners.append(lambda keys: self.note(keys) if self.leading else None)
+
+    def __bool__(self) -> bool:
+        return bool(self.log.seen and (self.keys or self.scan_due or self._scan))
+
+    def note(self, keys: Collection[str]) -> None:
+        if len(self.keys) + len(keys) > MAX_KEYS:
+            self.scan_due = True
+        else:
+            self.keys.update(dict.fromkeys(keys))
+
+    def take(self) -> list[str]:
+        if self.scan_due and self._scan is None:
+            self.scan_due = False
+            self._scan = (key for name in self.maps for key, _ in self.log.table.items(f"{name}/"))
+        scanned = dict.fromkeys(itertools.islice(self._scan or (), MAX_KEYS))
+        if len(scanned) < MAX_KEYS:
+            self._scan = None
+        keys, self.keys = self.keys, {}
+        return list(keys | scanned)
+
+
+class Collector:
+    """`finish_loans` returns once the updates that callers have begun on this node have ended."""
+
+    def __init__(
+        self,
+        block: ReplicationBlock,
+        storage: Storage,
+        sync: Synchronizer,
+        finish_loans: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._block, self._storage, self._sync, self._finish_loans = block, storage, sync, finish_loans
+        maps: dict[str, list[str]] = {}
+        for name, each in block.maps.items():
+            for log in each.logs if leaves_garbage(each.kind) else ():
+                maps.setdefault(log, []).append(name)
+        self._backlogs = [_Backlog(sync.log(log), names) for log, names in maps.items()]
+        # A copy of the directory must not declare writers ended: the original may still be using them.
+        self._inode = (storage.directory / "lock").stat().st_ino
+        inode, writers = _read_writers(storage.meta["writers"]) if "writers" in storage.meta else (0, [])
+        self._writers = set(writers if inode == self._inode else ())
+        block.messenger.serve("barrier", list[str], self._barrier)
+
+    async def run_round(self) -> None:
+        """Collect what is stable by now. A log is skipped while one of its replicas does not answer."""
+        roster, due = self._block.roster, []
+        for backlog in self._backlogs:
+            log = backlog.log
+            # Nobody waits for edge nodes, so nothing that they can write to is ever stable.
+            edges = max(log.seen, default=0) >= _FIRST_EDGE_WRITER or log.name in self._block.uncollected
+            backlog.leading = not edges and roster.owners(log.name)[:1] == (roster.me,)
+            if backlog.roster != roster.digest:  # The lead may have moved, and more writers may have ended.
+                backlog.roster, backlog.scan_due = roster.digest, backlog.leading
+            if backlog and not edges:
+                due.append(backlog)
+        with suppress(Unavailable):  # The disk is full.
+            await self._save_writers()
+        answers = await self._ask([backlog.log.name for backlog in due]) if due else {}
+        for backlog in due:
+            if barriers := answers.get(backlog.log.name):
+                await self._collect(backlog, barriers)
+
+    async def _save_writers(self) -> None:
+        logs = [backlog.log for backlog in self._backlogs]
+        self._writers &= {writer for log in logs for writer in log.seen}
+        self._writers |= {writer for log in logs for writer in (log.writer, log.lent_writer)}
+        if logs:
+            await self._storage.put_meta("writers", ENCODER.encode((self._inode, sorted(self._writers))))
+
+    async def _barrier(self, names: list[str]) -> list[Barrier]:
+        logs = [self._sync.log(name) for name in names]
+        before = [log.seen.copy() for log in logs]
+        await self._finish_loans()
+        await asyncio.gather(*(log.flush() for log in logs))
+        return [
+            Barrier(
+                before=seen,
+                after=log.seen.copy(),
+                used=sorted(self._writers.intersection(log.seen)),
+                active=[log.writer, log.lent_writer],
+                roster=self._block.roster.digest,
+            )
+            for log, seen in zip(logs, before, strict=True)
+        ]
+
+    async def _ask(self, logs: list[str]) -> dict[str, list[Barrier]]:
+        """Return the barriers of the logs for which all replicas answer, and agree on who they are."""
+        roster, answers = self._block.roster, {log: list[Barrier]() for log in logs}
+        digest, failed = roster.digest, set[str]()
+
+        async def ask(name: str) -> None:
+            record, messenger = roster.records[name], self._block.messenger
+            shared = [log for log in logs if record.declares(log)]
+            barriers = []
+            with suppress(CoterieError):
+                if name == roster.me:
+                    barriers = await self._barrier(shared)
+                elif shared and not self._block.is_down(record):
+                    barriers = await messenger.ask(
+                        record, "barrier", shared, list[Barrier], TIMEOUT_S + LOAN_S
+                    )
+            for log, barrier in itertools.zip_longest(shared, barriers):
+                if barrier is None or barrier.roster != digest:
+                    failed.add(log)
+                elif barrier.after or name in roster.owners(log):
+                    answers[log].append(barrier)
+
+        await asyncio.gather(*map(ask, [roster.me, *self._sync.peers]))
+        return {log: barriers for log, barriers in answers.items() if log not in failed}
+
+    async def _collect(self, backlog: _Backlog, barriers: list[Barrier]) -> None:
+        log, epoch = backlog.log, backlog.log.writer
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                for barrier in barriers:
+                    await log.wait_for(VersionVector(barrier.after))
+        except TimeoutError:
+            return
+        stable = meet(barrier.before for barrier in barriers)
+        # A node that has lost the lead only completes the folds that it has begun.
+        ended = {writer for barrier in barriers for writer in barrier.used if backlog.leading}
+        ended -= {writer for barrier in barriers for writer in barrier.active}
+
+        async def visit(key: str) -> None:
+            try:
+                entries, dot = await log.write(key, partial(collect, stable=stable, ended=ended))
+            except (Unavailable, TooLarge):
+                backlog.note([key])
+                return
+            self._block.counters.collected += dot is not None
+            if not all(stable.covers(entry[1:3]) for entry in entries):
+                backlog.note([key])
+
+        keys = iter(backlog.take())
+        while log.writer == epoch and (part := list(itertools.islice(keys, _SLICE))):
+            await asyncio.gather(*(visit(key) for key in part if may_have_garbage(log.get(key), ended)))
+            await asyncio.sleep(0)

@@ -1,0 +1,64 @@
+"""Refuses to start a node whose types contradict the data on its disk, or the nodes that are running.
+
+A node that starts alone on an empty disk cannot be checked. `Roster.shares` keeps its data apart later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from ..codec import ENCODER, record_decoder
+from ..crdt.shapes import Shape, mismatch, shape_of
+from ..errors import InvalidConfiguration, Unavailable
+from .roster import Replica
+from .storage import Storage
+
+if TYPE_CHECKING:
+    from .maps import MergedMap
+
+__all__ = ["check_stored", "check_types", "incompatible"]
+
+_KEY = "shapes"
+_read = record_decoder(dict[str, Shape], "the types of a replica")
+
+
+def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
+    """Return the error for a map whose type differs from that of a node or a directory."""
+    return InvalidConfiguration(
+        f"the type of the map {name!r} is incompatible with that of {other}: {reason}",
+        hint="restore the type; to change it, declare a map or field with a new name and copy the values",
+    )
+
+
+async def check_types(
+    maps: Mapping[str, MergedMap[Any]], storage: Storage, running: Iterable[Replica]
+) -> dict[str, Shape]:
+    """Record and return the shape of each map. Raises `InvalidConfiguration`."""
+    stored, nodes, shapes = _stored(storage), list(running), {}
+    for name, each in maps.items():
+        used = name in stored and any(any(storage.log(log).table.items(f"{name}/")) for log in each.logs)
+        shapes[name] = shape_of(each.kind, stored[name] if used else None)
+        # One witness is enough, so that a node with the wrong type cannot keep the others from starting.
+        witnesses = {f"the node {node.name}": node.shapes[name] for node in nodes if name in node.shapes}
+        if used:
+            witnesses = {f"the data in {storage.directory}": stored[name]}
+        reasons = {other: mismatch(shapes[name], shape) for other, shape in witnesses.items()}
+        if reasons and all(reasons.values()):
+            raise incompatible(name, *min(reasons.items()))
+    with suppress(Unavailable):  # A node with a full disk still serves reads.
+        await storage.put_meta(_KEY, ENCODER.encode(stored | shapes))
+    return shapes
+
+
+def check_stored(ours: Storage, theirs: Storage) -> None:
+    """Raise `InvalidConfiguration` if two directories hold a map with incompatible types."""
+    shapes = _stored(ours)
+    for name, shape in _stored(theirs).items():
+        if reason := mismatch(shapes.get(name, shape), shape):
+            raise incompatible(name, "its data", reason)
+
+
+def _stored(storage: Storage) -> dict[str, Shape]:
+    return _read(storage.meta[_KEY]) if _KEY in storage.meta else {}
