@@ -8,16 +8,16 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
-from msgspec import inspect
 
-from ..codec import EncryptionKeys, codec_for, fields_of, parts, type_name
+from ..codec import EncryptionKeys, codec_for, fields_of, parts
 from ..crdt.shapes import mismatch, shape_of
-from ..replication import MergedMap
+from ..replication.maps import MergedMap
 from ..services import MethodSpec, ParameterSpec
 from ..services.contracts import Export
 from ..topics import Topic
 from ..workflows import Query, Queue, Workflow
 from .app import App
+from .type_changes import unreadable
 
 __all__ = ["Change", "Verdict", "compare"]
 
@@ -243,7 +243,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
     for patch in sorted(set(old.patches) - set(new.patches)):
         reason = f"the patch {patch!r} is gone: remove it when the last run has ended that began with it"
         yield Change(Verdict.TWO_STEPS, what, reason)
-    if problem := next(_unreadable(new.arguments.info, old.arguments.info), ""):
+    if problem := next(unreadable(new.arguments.info, old.arguments.info), ""):
         beside = f"declare the new one beside it: @app.workflow(name={old.base!r}, version=...)"
         reason = f"the new version cannot go on with runs of the old one: {problem}; {beside}"
         yield Change(Verdict.BREAKS, what, reason)
@@ -372,13 +372,13 @@ def _errors(old: App, new: App) -> Iterator[Change]:
 
 
 def _type(what: str, old: Any, new: Any, further: str = "") -> Iterator[Change]:
-    for problem in _unreadable(new, old):
+    for problem in unreadable(new, old):
         hint = "declare something new beside it, and copy what is there"
         yield Change(
             Verdict.BREAKS, what, f"the new version cannot read what the old one writes: {problem}; {hint}"
         )
         return
-    for problem in _unreadable(old, new):
+    for problem in unreadable(old, new):
         hint = "first release a version that can read it and does not write it yet"
         yield Change(
             Verdict.TWO_STEPS,
@@ -394,119 +394,3 @@ def _type(what: str, old: Any, new: Any, further: str = "") -> Iterator[Change]:
 def _outline(info: Any) -> list[tuple[str, str]]:
     """Return the kinds and names of all that a type consists of."""
     return [(type(part).__name__, getattr(part, "encode_name", "")) for part in parts(info, in_models=True)]
-
-
-_TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
-_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
-_LISTS = (
-    inspect.ListType,
-    inspect.SetType,
-    inspect.FrozenSetType,
-    inspect.VarTupleType,
-    inspect.CollectionType,
-)
-
-
-def _unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = frozenset()) -> Iterator[str]:
-    """Yield why a version with the type `reader` may not read a value that is written as `writer`."""
-    pair = (id(reader), id(writer))
-    if pair in above or isinstance(reader, inspect.AnyType):
-        return
-    above |= {pair}
-    if isinstance(writer, inspect.UnionType) or isinstance(reader, inspect.UnionType):
-        yield from _unreadable_choices(reader, writer, above)
-        return
-    values, known = _values(writer), _values(reader)
-    if values is not None and known is not None:
-        for value in sorted(values - known, key=repr):
-            yield f"there is no {value!r} in {_shown(reader)}"
-    elif fields_of(reader) or fields_of(writer):
-        yield from _unreadable_object(reader, writer, above)
-    elif (inside := _inside(reader, writer)) is not None:
-        for inner, written in inside:
-            yield from _unreadable(inner, written, above)
-    elif not _same_kind(reader, writer):
-        yield f"{_shown(writer)} is not {_shown(reader)}"
-    for name in _LIMITS:
-        limit = getattr(reader, name, None)
-        if limit is not None and limit != getattr(writer, name, None):
-            yield f"{_shown(reader)} has the limit {name}={limit!r}"
-
-
-def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:
-    choices = reader.types if isinstance(reader, inspect.UnionType) else (reader,)
-    for part in writer.types if isinstance(writer, inspect.UnionType) else (writer,):
-        problems = [next(_unreadable(choice, part, above), "") for choice in choices]
-        if all(problems):
-            yield problems[0] if len(problems) == 1 else f"it may be {_shown(part)}"
-
-
-def _inside(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
-    """Return the types of what is in two containers, in pairs; None unless both are of the same kind."""
-    if isinstance(reader, _LISTS) and isinstance(writer, _LISTS):
-        return [(reader.item_type, writer.item_type)]
-    if isinstance(reader, inspect.DictType) and isinstance(writer, inspect.DictType):
-        return [(reader.key_type, writer.key_type), (reader.value_type, writer.value_type)]
-    if isinstance(reader, inspect.TupleType) and isinstance(writer, inspect.TupleType):
-        same = len(reader.item_types) == len(writer.item_types)
-        return list(zip(reader.item_types, writer.item_types, strict=True)) if same else None
-    return None
-
-
-def _unreadable_object(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:
-    written = {field.encode_name: field for field in fields_of(writer)}
-    known = {field.encode_name: field for field in fields_of(reader)}
-    if not written or not known:
-        yield f"{_shown(writer)} is not {_shown(reader)}"
-        return
-    if (getattr(reader, "tag", None), _by_position(reader)) != (
-        getattr(writer, "tag", None),
-        _by_position(writer),
-    ):
-        yield f"{_shown(writer)} has another tag or form"
-    if _by_position(reader) and list(known)[: len(written)] != list(written)[: len(known)]:
-        yield f"the fields of {_shown(reader)} travel by position, and their order has changed"
-    if _forbids_fields(reader) and written.keys() - known.keys():
-        yield f"{_shown(reader)} forbids fields that it does not know"
-    for name, field in known.items():
-        if name in written:
-            for problem in _unreadable(field.type, written[name].type, above):
-                yield f"`{name}`: {problem}"
-        elif field.required:
-            yield f"`{name}` is missing, and has no default"
-
-
-def _by_position(info: Any) -> bool:
-    """Return whether the fields of a type of objects travel without their names."""
-    return getattr(info, "array_like", False) or isinstance(info, inspect.NamedTupleType)
-
-
-def _forbids_fields(info: Any) -> bool:
-    """Return whether a type of objects refuses fields that it does not know, instead of ignoring them."""
-    model_config = getattr(getattr(info, "cls", None), "model_config", {})
-    forbids = getattr(info, "forbid_unknown_fields", False) or model_config.get("extra") == "forbid"
-    return forbids or isinstance(info, inspect.NamedTupleType)
-
-
-def _values(info: Any) -> set[Any] | None:
-    """Return all values of an enum or a literal."""
-    if isinstance(info, inspect.EnumType):
-        return {member.value for member in info.cls}
-    return set(info.values) if isinstance(info, inspect.LiteralType) else None
-
-
-def _same_kind(reader: Any, writer: Any) -> bool:
-    if type(reader) is type(writer):
-        return not isinstance(reader, inspect.CustomType) or reader.cls.__name__ == writer.cls.__name__
-    if isinstance(reader, inspect.FloatType):
-        return isinstance(writer, inspect.IntType)
-    values = _values(writer)
-    if values is not None:
-        kinds = ((inspect.StrType, str), (inspect.IntType, int))
-        return any(isinstance(reader, tp) and all(isinstance(v, kind) for v in values) for tp, kind in kinds)
-    return isinstance(reader, inspect.StrType) and isinstance(writer, _TEXT)
-
-
-def _shown(info: Any) -> str:
-    cls = getattr(info, "cls", None)
-    return type_name(cls) if cls is not None else type(info).__name__.removesuffix("Type").lower()

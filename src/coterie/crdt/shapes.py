@@ -11,9 +11,10 @@ from ..codec import fields_of
 from ..codec.descriptions import LISTS
 from .kinds import Kind
 
-__all__ = ["Shape", "mismatch", "shape_of"]
+__all__ = ["Shape", "mismatch", "shape_of", "with_fields_of"]
 
 _MAX_DEPTH = 6
+_RECORD = ("Record",)
 
 
 class Shape(msgspec.Struct, frozen=True, array_like=True):
@@ -26,15 +27,20 @@ class Shape(msgspec.Struct, frozen=True, array_like=True):
     """Its fields, as `.name`, and its elements, as `[]`."""
 
 
-def shape_of(kind: Kind[Any], earlier: Shape | None = None) -> Shape:
-    """Return the shape of a type. Records keep the fields of an `earlier` shape, since their data is kept."""
+def shape_of(kind: Kind[Any]) -> Shape:
+    """Return the shape of a type."""
     if not kind.fields:
         base = next(cls for cls in kind.cls.__mro__ if "_tag" in vars(cls))
         return Shape((base.__name__,), inside={"[]": _of_element(kind.codec.info, ())})
-    inside = dict(earlier.inside) if earlier else {}
-    for name, field in kind.fields.items():
-        inside[f".{name}"] = shape_of(field, inside.get(f".{name}"))
-    return Shape(("Record",), inside=inside)
+    return Shape(_RECORD, inside={f".{name}": shape_of(field) for name, field in kind.fields.items()})
+
+
+def with_fields_of(shape: Shape, other: Shape) -> Shape:
+    """Return `shape` with the fields of records that only `other` has. A replica keeps their data too."""
+    if not shape.forms == other.forms == _RECORD:
+        return shape
+    own = {name: with_fields_of(each, other.inside.get(name, each)) for name, each in shape.inside.items()}
+    return Shape(_RECORD, inside=other.inside | own)
 
 
 def _of_element(info: Any, above: tuple[int, ...], *, required: bool = False) -> Shape:

@@ -92,7 +92,7 @@ class ReplicationBlock(Block):
         running = [each for each in self.roster.records.values() if each.id in self._membership.view.members]
         for record in running:
             self._check_layout(record, f"the node {record.name}")
-        self.roster.shapes = await check_types(self.maps, storage, running)
+        self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
 
     def _load_roster(self, storage: Storage) -> None:
         if "roster" not in storage.meta:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import reduce
 from typing import TYPE_CHECKING, Any
 
 from ..codec import ENCODER, record_decoder
-from ..crdt.shapes import Shape, mismatch, shape_of
+from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
 from ..errors import InvalidConfiguration, Unavailable
-from .roster import Replica
+from .roster import Replica, Roster
 from .storage import Storage
 
 if TYPE_CHECKING:
@@ -33,17 +34,21 @@ def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
 
 
 async def check_types(
-    maps: Mapping[str, MergedMap[Any]], storage: Storage, running: Iterable[Replica]
+    maps: Mapping[str, MergedMap[Any]], storage: Storage, roster: Roster, running: Iterable[Replica]
 ) -> dict[str, Shape]:
     """Record and return the shape of each map. Raises `InvalidConfiguration`."""
     stored, nodes, shapes = _stored(storage), list(running), {}
     for name, each in maps.items():
         used = name in stored and any(any(storage.log(log).table.items(f"{name}/")) for log in each.logs)
-        shapes[name] = shape_of(each.kind, stored[name] if used else None)
+        shapes[name] = shape_of(each.kind)
         # One witness is enough, so that a node with the wrong type cannot keep the others from starting.
         witnesses = {f"the node {node.name}": node.shapes[name] for node in nodes if name in node.shapes}
         if used:
-            witnesses = {f"the data in {storage.directory}": stored[name]}
+            known = [node.shapes[name] for node in roster.records.values() if name in node.shapes]
+            peers = (shape for shape in known if not mismatch(stored[name], shape))
+            data = reduce(with_fields_of, peers, stored[name])
+            shapes[name] = with_fields_of(shapes[name], data)
+            witnesses = {f"the data in {storage.directory}": data}
         reasons = {other: mismatch(shapes[name], shape) for other, shape in witnesses.items()}
         if reasons and all(reasons.values()):
             raise incompatible(name, *min(reasons.items()))

@@ -140,6 +140,9 @@ class Cluster:
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
         try:
             await node.start()
+        except BaseException:
+            await ports.wire.close()  # So that another node can start under this name.
+            raise
         finally:
             CURRENT.reset(token)
         self.nodes.append(node)

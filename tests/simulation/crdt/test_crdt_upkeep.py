@@ -1,0 +1,340 @@
+"""Garbage collection, wrong clocks and changed types, on whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import shutil
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from logging.handlers import BufferingHandler
+from typing import Any
+
+import msgspec
+import pytest
+from mutation import fails_with_mutant
+from simulation.topics.virtual import simulate, until
+
+from coterie import AddWinsSet, App, Counter, Record, Register, RemoveWinsSet, Text, crdt
+from coterie.app.compatibility import Verdict, compare
+from coterie.context import CURRENT
+from coterie.engines.system import SystemClock
+from coterie.errors import InvalidConfiguration
+from coterie.node import Node, connect
+from coterie.replication import garbage, schema
+from coterie.replication.block import ReplicationBlock
+from coterie.replication.garbage import Collector
+from coterie.replication.remote import RemoteReplica
+from coterie.replication.roster import Roster
+from coterie.replication.skew import CheckedClock
+from coterie.runtime import NodeConfig
+from coterie.testing import Cluster
+
+YEAR_S = 365 * 86_400
+
+
+class Old(Record):
+    likes: Counter
+
+
+class New(Old):
+    members: RemoveWinsSet[str]
+    body: Text
+
+
+class Clashing(Old):
+    members: Counter
+
+
+class WrongClock(SystemClock):
+    ahead_s = 0.0
+
+    def time(self) -> float:
+        return super().time() + self.ahead_s
+
+
+class Nodes(Cluster):
+    """Each node has its own clock, and the version of the one map that was declared when it started."""
+
+    def __init__(self, tp: Any, nodes: int = 2, **options: Any) -> None:
+        self.maps: dict[object, Any] = {}
+        self.ahead_s = 0.0
+        super().__init__(self.declare(tp, **options), nodes=nodes, lease_s=5)
+
+    def declare(self, tp: Any, **options: Any) -> App:
+        self.app = App("n")
+        self.maps[self.app] = self.app.map("m", tp, **{"consistency": "eventual", **options})
+        return self.app
+
+    async def _start(self, config: NodeConfig) -> Node:
+        self._clock = WrongClock()
+        self._clock.ahead_s = self.ahead_s
+        return await super()._start(config)
+
+    def on(self, index: int) -> Any:
+        """Return the map, and let its next operations run on a node."""
+        CURRENT.set(self.nodes[index].call)
+        return self.maps[self.nodes[index].app]
+
+    def block(self, index: int) -> Any:
+        return self.nodes[index].runtime.block(ReplicationBlock)
+
+    def entries(self, index: int = 0) -> int:
+        logs = self.block(index).storage.logs.values()
+        return sum(len(log.get(key)) for log in logs for key, _ in log.table.items())
+
+    def link(self, name: str, *, up: bool) -> None:
+        for other in {node.name for node in self.nodes} - {name}:
+            (self.network.heal if up else self.network.cut)(name, other)
+
+    def caller(self) -> Any:
+        clock = WrongClock()
+        clock.ahead_s = self.ahead_s
+        ports = msgspec.structs.replace(
+            self.nodes[0].runtime.ports, wire=self.network.wire("caller"), clock=clock
+        )
+        return connect(self.app, config=NodeConfig(), ports=ports)
+
+    async def values(self, after_s: float = 6) -> list[Any]:
+        await asyncio.sleep(after_s)
+        return [await self.on(index).get("k") for index in range(len(self.nodes))]
+
+
+@pytest.fixture(autouse=True)
+def frequent_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.replication.block.COLLECT_S", 0.5)
+
+
+@pytest.mark.parametrize("options", [{}, {"replicas": 2}, {"consistency": "causal"}])
+def test_deleted_keys_leave_nothing(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(garbage, "MAX_KEYS", 3)
+
+    async def scenario() -> None:
+        async with Nodes(New, 3, **options) as nodes:
+            for key in "abcdefghij":
+                await nodes.on(0).put(key, {"likes": 1, "members": ["ada"], "body": "hi"})
+            await asyncio.sleep(1)
+            for key in "abcdefghij":
+                await nodes.on(1).update(key, lambda post: post.members.remove("ada"))
+                await nodes.on(1).delete(key)
+            await until(lambda: not any(map(nodes.entries, range(3))), 20)
+
+    simulate(scenario)
+
+
+async def tombstones_wait_for_a_node_that_is_cut_off() -> None:
+    async with Nodes(New) as nodes:
+        lead = ["n-1", "n-2"].index(nodes.block(0).roster.owners("m")[0])
+        await nodes.on(1 - lead).put("k", {"likes": 10}, write=2)
+        nodes.link("n-2", up=False)
+        await nodes.on(lead).update("k", lambda post: (post.likes.reset(), post.members.remove("ada")))
+        await asyncio.sleep(10)
+        await nodes.on(1 - lead).update("k", lambda post: (post.likes.add(), post.members.add("ada")))
+        nodes.link("n-2", up=True)
+        assert await nodes.values() == [{"likes": 1, "members": set(), "body": ""}] * 2
+
+        lost = await nodes.kill(1)
+        await nodes.on(0).delete("k")
+        await nodes.on(0).update("k", lambda post: post.members.remove("bob"))
+        await asyncio.sleep(5)
+        assert nodes.entries()
+        await nodes.block(0).forget(lost.name)
+        await until(lambda: not nodes.entries(), 10)
+
+
+async def tombstones_wait_for_the_update_of_a_slow_caller() -> None:
+    async with Nodes(RemoveWinsSet[str], 1) as nodes, nodes.caller() as caller:
+        messenger = caller.runtime.block(ReplicationBlock).messenger
+        ask = messenger.ask
+
+        async def slowly(node: object, question: str, *rest: object) -> Any:
+            if question == "commit":
+                await nodes.on(0).update("k", lambda members: members.remove("ada"))
+                await asyncio.sleep(1.5)
+            return await ask(node, question, *rest)
+
+        messenger.ask = slowly
+        await nodes.maps[nodes.app].update("k", lambda members: members.add("ada"))
+        assert (await nodes.values(), nodes.entries()) == ([set()], 0)
+
+
+async def counters_stay_exact_and_small_through_crashes(seed: int = 0) -> None:
+    draw, total = random.Random(seed), 0
+    async with Nodes(Counter, 3) as nodes:
+        for _ in range(12):
+            nodes.link(f"n-{draw.randint(1, 3)}", up=draw.random() < 0.8)
+            for index in range(3):
+                await asyncio.sleep(draw.random())
+                await nodes.on(index).update("k", Counter.add)
+                total += 1
+            await nodes.restart(await nodes.kill(draw.randrange(3)))
+        for node in nodes.nodes:
+            nodes.link(node.name, up=True)
+        assert await nodes.values(10) == [total] * 3
+        assert nodes.entries() <= 5
+
+
+async def a_copied_disk_does_not_fold_the_totals_of_its_original() -> None:
+    async with Nodes(Counter, 1) as nodes:
+        await nodes.on(0).update("k", Counter.add)
+        original = await nodes.restart(await nodes.kill(0))
+        await nodes.on(0).update("k", Counter.add)
+        await asyncio.sleep(1)
+        data = original.config.data
+        shutil.copytree(
+            f"{data}/n.replicas/n-1", f"{data}/copy/n.replicas/n-2", copy_function=shutil.copyfile
+        )
+        nodes.link("n-2", up=False)
+        await nodes._start(replace(original.config, name="n-2", data=f"{data}/copy"))
+        await nodes.block(1).forget("n-1")
+        await asyncio.sleep(5)
+        await nodes.on(0).update("k", Counter.add)
+        nodes.link("n-2", up=True)
+        assert await nodes.values() == [3, 3]
+
+
+async def a_clock_a_year_ahead_wins_nothing() -> None:
+    logging.getLogger("coterie.replication").addHandler(log := BufferingHandler(1000))
+    try:
+        async with Nodes(Register[str]) as nodes:
+            nodes.ahead_s = YEAR_S
+            wrong: Any = await nodes.add()
+            nodes.link("n-3", up=False)
+            await asyncio.sleep(10)
+            await nodes.on(2).put("k", "earlier")
+            await asyncio.sleep(1)
+            await nodes.on(0).put("k", "later")
+            nodes.link("n-3", up=True)
+            assert await nodes.values() == ["later"] * 3
+            (error,) = [each.getMessage() for each in log.buffer if "clock" in each.msg]
+            assert "31,536,000 s ahead of" in error
+
+            wrong.clock.ahead_s = 0
+            assert nodes.block(2).clock.skew_s == 0
+            async with nodes.caller():
+                await nodes.maps[nodes.app].put("k", "by a caller", write=3)
+            ((*_, content),) = nodes.block(0).storage.log("m").get("m/k")
+            assert int.from_bytes(content[: crdt.paths.STAMP_BYTES]) / 1000 < wrong.clock.time() + 10
+    finally:
+        logging.getLogger("coterie.replication").removeHandler(log)
+
+
+async def a_write_from_the_future_is_replaced_by_the_next() -> None:
+    async with Nodes(Register[str], 1) as nodes:
+        nodes.ahead_s = YEAR_S
+        nodes.link("n-2", up=False)
+        await nodes.add()
+        await nodes.on(1).put("k", "future")
+        nodes.link("n-2", up=True)
+        assert await nodes.values() == ["future"] * 2
+        await nodes.on(0).put("k", "now")
+        assert await nodes.values() == ["now"] * 2
+        assert nodes.block(0).clock.skew_s == 0
+
+
+async def another_type_is_refused_and_the_old_one_still_starts() -> None:
+    async with Nodes(AddWinsSet[str], 1) as nodes:
+        await nodes.on(0).put("k", {"a"})
+        nodes.declare(AddWinsSet[int])
+        with pytest.raises(InvalidConfiguration, match=r"node n-1: `value\[\]` is int here, but str there"):
+            await nodes.add()
+        async with nodes.caller():
+            with pytest.raises(InvalidConfiguration, match="node n-1"):
+                await nodes.maps[nodes.app].put("k", {1})
+        stopped = await nodes.stop(0)
+        with pytest.raises(InvalidConfiguration, match="the data in"):
+            await nodes.restart(stopped)
+        nodes.declare(AddWinsSet[str])
+        await nodes.restart(stopped)
+        assert await nodes.values(0) == [{"a"}]
+
+
+async def a_node_that_started_alone_with_another_type_is_kept_apart() -> None:
+    async with Nodes(AddWinsSet[str], 1) as nodes:
+        await nodes.on(0).put("k", {"a"})
+        nodes.declare(AddWinsSet[int])
+        nodes.link("n-2", up=False)
+        await nodes.add()
+        await nodes.on(1).put("k", {1})
+        nodes.link("n-2", up=True)
+        assert [len(value) for value in await nodes.values()] == [1, 1]
+        assert list(nodes.block(0).roster.mismatches) == [("n-2", "m")]
+
+        nodes.declare(AddWinsSet[str])
+        await nodes.restart(await nodes.stop(0))
+        wrong = await nodes.stop(0)
+        await nodes._start(replace(wrong.config, data=f"{wrong.config.data}/empty"))
+        assert await nodes.values() == [{"a"}] * 2
+
+
+async def an_old_version_keeps_the_fields_that_it_does_not_know() -> None:
+    async with Nodes(Old, 1) as nodes:
+        nodes.declare(New)
+        await nodes.add()
+        await nodes.on(1).put("k", {"members": ["ada"], "body": "hi"}, write=2)
+        await nodes.kill(1)
+        await nodes.on(0).put("k", {"likes": 1})
+        stopped = await nodes.stop(0)
+        nodes.declare(Clashing)
+        with pytest.raises(InvalidConfiguration, match=r"`value\.members` is Counter here"):
+            await nodes.restart(stopped)
+        nodes.declare(New)
+        await nodes.restart(stopped)
+        assert await nodes.values(0) == [{"likes": 1, "members": {"ada"}, "body": "hi"}]
+
+
+Scenario = Callable[[], Coroutine[Any, Any, None]]
+MUTANTS: list[tuple[Scenario, Any, str, str]] = [
+    (tombstones_wait_for_a_node_that_is_cut_off, Collector._ask, "failed.add(log)", "pass"),
+    (tombstones_wait_for_the_update_of_a_slow_caller, Collector._barrier, "await self._finish_loans()", ""),
+    (counters_stay_exact_and_small_through_crashes, Collector._barrier, "used=sorted", "used=[] and sorted"),
+    (a_copied_disk_does_not_fold_the_totals_of_its_original, Collector.__init__, "inode == self._inode", "1"),
+    (a_clock_a_year_ahead_wins_nothing, CheckedClock.now, " - self.skew_s", ""),
+    (a_clock_a_year_ahead_wins_nothing, RemoteReplica.write, "self._messenger.clock.follow(now)", ""),
+    (a_write_from_the_future_is_replaced_by_the_next, CheckedClock.compare, "min(middle", "min(middle[::-1]"),
+    (another_type_is_refused_and_the_old_one_still_starts, schema.check_types, "if used:", "if False:"),
+    (
+        a_node_that_started_alone_with_another_type_is_kept_apart,
+        Roster.mismatched,
+        "node == record.name",
+        "0",
+    ),
+    (
+        an_old_version_keeps_the_fields_that_it_does_not_know,
+        schema.check_types,
+        "peers, stored",
+        "(), stored",
+    ),
+]
+
+
+@pytest.mark.parametrize("scenario", list(dict.fromkeys(each[0] for each in MUTANTS)))
+def test_that(scenario: Scenario) -> None:
+    simulate(scenario)
+
+
+@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_counters_stay_exact_in_more_universes(seed: int) -> None:
+    simulate(lambda: counters_stay_exact_and_small_through_crashes(seed), seed)
+
+
+@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
+@pytest.mark.parametrize(("scenario", "function", "old", "new"), MUTANTS)
+def test_a_broken_safeguard_is_caught(scenario: Scenario, function: Any, old: str, new: str) -> None:
+    with fails_with_mutant(function, old, new):
+        simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "options", "verdicts"),
+    [
+        (Old, New, {}, []),
+        (New, Clashing, {}, [Verdict.BREAKS]),
+        (Old, Old, {"consistency": "causal"}, [Verdict.BREAKS]),
+        (Register[int], Register[int | str], {}, [Verdict.TWO_STEPS]),
+    ],
+)
+def test_versions_are_compared(old: Any, new: Any, options: dict[str, Any], verdicts: list[Verdict]) -> None:
+    assert [each.verdict for each in compare(Nodes(old).app, Nodes(new, **options).app)] == verdicts
