@@ -151,6 +151,7 @@ class JsonReport:
             "calls": dict(progress.calls),
             "workflows": dict(progress.workflows),
             "idle_clients": progress.idle(),
+            "merged": dict(progress.merged),
             "events": progress.events,
             "actor_messages": progress.messages,
             "undrained": dict(progress.undrained),
@@ -211,6 +212,9 @@ def _summary(progress: Progress, trial: Trial, *, interrupted: bool) -> Iterator
     if progress.workflows:
         became = ", ".join(f"{count:,} {status}" for status, count in progress.workflows.most_common())
         yield f"{progress.workflows.total():,} runs of workflows ({became})"
+    if progress.merged:
+        checked = ", ".join(f"{count:,} {what}" for what, count in sorted(progress.merged.items()))
+        yield f"checked in eventual and causal maps: {checked}"
     if progress.events:
         yield f"{progress.events:,} events handled by consumer groups"
     if progress.messages:

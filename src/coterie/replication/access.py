@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from ..background import cancel_and_wait
 from ..context import current
 from ..crdt import EMPTY, Delta, Dot, Entries, VersionVector, merge
-from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ..errors import CoterieError, DeadlineExceeded, NotHereYet, Outcome, Unavailable
 from ..runtime import Operations
 from .local import LocalReplica, Row, State
 from .log import Mutator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from .block import ReplicationBlock
     from .maps import MergedMap
 
-__all__ = ["QUORUM_S", "Access"]
+__all__ = ["QUORUM_S", "Access", "Source"]
 
 Source: TypeAlias = LocalReplica | RemoteReplica
 
@@ -39,6 +39,7 @@ class Access:
         self.operations: Operations = block.runtime.operations
         self._block = block
         self._roster = block.roster
+        self._messenger = block.messenger
         self._remotes: dict[str, RemoteReplica] = {}
         self._forwarding = asyncio.Semaphore(_MAX_FORWARDED)
 
@@ -56,7 +57,7 @@ class Access:
 
     async def _read(self, name: str, key: str, quorum: int) -> State:
         await self._block.refresh()
-        attempts, problems = self._attempts(name), list[str]()
+        attempts, problems = self._attempts(name), list[Unavailable]()
         answers: dict[Source, State] = {}
 
         async def ask_one() -> None:
@@ -65,7 +66,7 @@ class Access:
                     try:
                         answers[source] = await source.read(name, key, strict=strict)
                     except Unavailable as error:
-                        problems.append(error.message)
+                        problems.append(error)
                     else:
                         return
 
@@ -111,7 +112,7 @@ class Access:
 
     async def _write(self, name: str, key: str, mutate: Mutator, quorum: int) -> State:
         await self._block.refresh()
-        local, problems = self._block.local, list[str]()
+        local, problems = self._block.local, list[Unavailable]()
         async with self._forwarding:
             for source, strict in self._attempts(name):
                 if local is not None and quorum == 1 and self._is_down(source):
@@ -123,7 +124,7 @@ class Access:
                 except Unavailable as error:
                     if error.outcome is not Outcome.NOT_APPLIED:
                         raise
-                    problems.append(error.message)
+                    problems.append(error)
         unreachable = _too_few(f"no replica of {key!r} answered", problems)
         if local is None or quorum > 1:
             raise unreachable
@@ -188,7 +189,7 @@ class Access:
                         serving[source] = await source.serving(mapping.logs)
                     except Unavailable as error:
                         serving[source] = None
-                        problems.append(error.message)
+                        problems.append(error)
                 if (served := serving[source]) is not None and (name in served or not strict):
                     cover.setdefault(source, []).append(name)
                     break
@@ -224,7 +225,7 @@ class Access:
         records = self._roster.records
         if name not in self._remotes or self._remotes[name].record is not records[name]:
             self._remotes = {key: each for key, each in self._remotes.items() if key in records}
-            self._remotes[name] = RemoteReplica(records[name], self._block.messenger)
+            self._remotes[name] = RemoteReplica(records[name], self._messenger)
         return self._remotes[name]
 
     def _is_down(self, source: Source) -> bool:
@@ -264,9 +265,12 @@ async def _before_deadline(work: Awaitable[State], outcome: Outcome) -> State:
         raise DeadlineExceeded("the replicas did not answer before the deadline", outcome=outcome) from None
 
 
-def _too_few(message: str, problems: Sequence[str]) -> CoterieError:
+def _too_few(message: str, problems: Sequence[Unavailable]) -> CoterieError:
+    for problem in problems:
+        if isinstance(problem, NotHereYet):
+            return problem
     return Unavailable(
-        f"{message}: {problems[0]}" if problems else message,
+        f"{message}: {problems[0].message}" if problems else message,
         hint="`coterie maps` shows which replicas are running and reachable",
         outcome=Outcome.NOT_APPLIED,
     )

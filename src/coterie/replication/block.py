@@ -20,7 +20,9 @@ from ..membership import Member, MembershipBlock
 from ..repeats import Repeats
 from ..runtime import Block, Runtime
 from .access import Access
+from .causal import CausalAccess
 from .directories import Orphans, open_storage
+from .frontier import Frontier
 from .garbage import COLLECT_S, Collector
 from .local import LocalReplica
 from .maps import MergedMap
@@ -75,9 +77,12 @@ class ReplicationBlock(Block):
         self._refreshing = asyncio.Lock()
         self._missing_since: dict[str, float] = {}
         self._repeats = Repeats()
+        self._causal = CausalAccess(self)
 
     async def open(self) -> None:
         self.runtime.bindings.update(dict.fromkeys(self.maps.values(), Access(self)))
+        causal = [each for each in self.maps.values() if each.consistency == "causal"]
+        self.runtime.bindings.update(dict.fromkeys(causal, self._causal))
         if not self.runtime.node or not self.maps:
             return
         storage = self.storage = await open_storage(self.runtime, _families(self.maps.values()))
@@ -93,6 +98,9 @@ class ReplicationBlock(Block):
         for record in running:
             self._check_layout(record, f"the node {record.name}")
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
+        if causal:
+            self._causal.host(frontier := Frontier(self, self.sync))
+            await frontier.introduce(self._seed)
 
     def _load_roster(self, storage: Storage) -> None:
         if "roster" not in storage.meta:
@@ -133,6 +141,9 @@ class ReplicationBlock(Block):
         if self._collector is not None:
             self._repeat("collecting garbage", COLLECT_S, self._collector.run_round)
         self._repeat("adopting unused replicas", 5, Orphans(runtime, storage).adopt)
+        if (frontier := self._causal.frontier) is not None:
+            self._repeat("introducing the replica", 1, frontier.withdraw)
+            self._repeat("searching for what sessions miss", 0, frontier.search)
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):
                 await self._meet(self._strangers())

@@ -78,6 +78,8 @@ class ReplicaLog:
         """Each is called with the keys that have changed, once the change is durable."""
         self.revision: int = 0
         """Rises whenever `seen` does."""
+        self.implied: int = 0
+        """The revision that this node's latest write depends on."""
         self.rollbacks: int = 0
         self._storage = storage
         self._changed = asyncio.Event()
@@ -169,7 +171,9 @@ class ReplicaLog:
                 await self.flush()
             return entries, None
         change = Change(key, *dot, encode_delta(delta, key), int(self._storage.now() * 1000))
+        revision = self.revision
         await self._stage(_Applied([change]), {key: entries}, self._storage.on_write)
+        self.implied = revision
         return entries, dot
 
     async def apply(self, changes: Iterable[Change], advance: Mapping[int, int] | None = None) -> None:

@@ -15,6 +15,7 @@ from ..crdt import Delta, Dot, Entries, Kind, Mergeable, delete, is_absent, kind
 from ..errors import (
     InvalidArgument,
     InvalidConfiguration,
+    NotHereYet,
     NotRunning,
     Outcome,
     TooLarge,
@@ -171,9 +172,9 @@ class MergedMap(Generic[M]):
                                 yield MapChange(stored[len(base) :], value, 0, deleted=value is None)
                         if row is None:
                             initial, failures = True, 0
-            except Unavailable:
+            except Unavailable as error:
                 failures += 1
-                if failures >= _WATCH_ATTEMPTS:
+                if failures >= _WATCH_ATTEMPTS or isinstance(error, NotHereYet):
                     raise
                 await asyncio.sleep(backoff_s(failures, first_s=0.1, longest_s=2))
 

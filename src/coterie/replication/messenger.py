@@ -10,6 +10,7 @@ import msgspec
 from ..errors import (
     CorruptData,
     DeadlineExceeded,
+    NotHereYet,
     Outcome,
     Overloaded,
     ProtocolError,
@@ -27,7 +28,7 @@ __all__ = ["TIMEOUT_S", "Counters", "Messenger"]
 T = TypeVar("T")
 
 TIMEOUT_S = 3.0
-_PASSED_ON = {each.code: each for each in (CorruptData, Overloaded, ProtocolError, TooLarge)}
+_PASSED_ON = {each.code: each for each in (CorruptData, NotHereYet, Overloaded, ProtocolError, TooLarge)}
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -43,6 +44,9 @@ class Counters(msgspec.Struct):
     hinted_writes: int = 0
     collected: int = 0
     """Writes that removed tombstones or history, or folded a counter."""
+    sessions_refused: int = 0
+    stale_reads: int = 0
+    lost_dependencies: int = 0
     handoffs: int = 0
     """Partitions that it dropped because their owners have all of them."""
 
@@ -58,9 +62,11 @@ class Messenger:
         self.clock: CheckedClock = CheckedClock(runtime.ports.clock)
         self.channels: Channels = Channels(runtime.ports.wire)
         self._runtime = runtime
+        self._answers: dict[str, tuple[Any, Callable[[Any], Awaitable[object]]]] = {}
 
     def serve(self, question: str, tp: type[T], answer: Callable[[T], Awaitable[object]]) -> None:
         """Answer `question`, whose body is a `tp`."""
+        self._answers[question] = tp, answer
         me = self._recipient(self._runtime.name)
 
         async def checked(request: tuple[int, msgspec.Raw]) -> msgspec.Raw:
@@ -71,6 +77,11 @@ class Messenger:
             return msgspec.Raw(reply)
 
         self._runtime.control.serve(f"replica.{question}", tuple[int, msgspec.Raw], checked)
+
+    def answer(self, question: str, body: msgspec.Raw) -> Awaitable[object]:
+        """Answer a question that has arrived inside another one."""
+        tp, answer = self._answers[question]
+        return answer(msgspec.msgpack.decode(body, type=tp))
 
     async def ask(
         self, node: Any, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S

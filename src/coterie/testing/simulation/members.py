@@ -69,6 +69,13 @@ class Members:
             self._world.kill(name)
         self._world.revive(name)
 
+    def recall(self) -> None:
+        """Start the nodes that have left for good again, on their old disks."""
+        for name in self._joined:
+            if not self._world.host(name).running:
+                self._leaving.pop(name, None)
+                self._world.launch(name, self._main, *self._args)
+
     def targets(self, names: Sequence[str]) -> tuple[str, ...]:
         """Return the hosts that faults may hit: `names` and, if nodes are among them, those that joined."""
         if not set(self.first) & set(names):

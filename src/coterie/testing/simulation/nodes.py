@@ -24,7 +24,7 @@ from ...engines.system import SystemClock, SystemEntropy
 from ...engines.tcp import TcpWire, WireConfig
 from ...errors import CoterieError, InvalidArgument, Unsupported
 from ...node import Node, NodeConfig, Ports, connect
-from ...runtime import Observer
+from ...runtime import Block, Observer
 from .host.process import Process
 from .standin import StandIn
 
@@ -43,6 +43,7 @@ class Watch:
     ports: Callable[[Ports], Ports] = lambda ports: ports
     """Puts something between the app and its ports."""
     observers: Sequence[Observer] = ()
+    blocks: Sequence[type[Block]] = ()
 
 
 _CLUSTER_KEY = "the hosts of one universe"
@@ -105,7 +106,9 @@ async def run_node(
     )
     while not stopping.is_set():
         async with open_ports(engine) as ports:
-            node = Node(loaded, config, ports=watch.ports(ports), observers=watch.observers)
+            node = Node(
+                loaded, config, ports=watch.ports(ports), observers=watch.observers, blocks=watch.blocks
+            )
             try:
                 await node.start()
             except Unsupported:
@@ -135,6 +138,7 @@ async def connected(
                 ports=watch.ports(ports),
                 timeout_s=timeout_s,
                 observers=watch.observers,
+                blocks=watch.blocks,
             )
             try:
                 await caller.__aenter__()

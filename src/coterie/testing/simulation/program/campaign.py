@@ -45,6 +45,8 @@ class Progress:
     """Runs of workloads that came to their end, by client."""
     workflows: Counter[str] = field(default_factory=Counter)
     """Runs of workflows, by what became of them."""
+    merged: Counter[str] = field(default_factory=Counter)
+    """What was checked of eventual and causal maps."""
     events: int = 0
     """How many events the consumer groups have handled or dead-lettered."""
     messages: int = 0
@@ -84,6 +86,7 @@ class Progress:
             self.calls.update(result.value["calls"])
             self.runs.update(result.value["runs"])
             self.workflows.update(result.value["workflows"])
+            self.merged.update(result.value["merged"])
             self.looks += result.value["looks"]
             self.events += result.value["events"]
             self.messages += result.value["messages"]

@@ -71,6 +71,10 @@ class Call(Noted):
     """Whether a check of a promise made it, and not the program."""
     refused: bool = False
     """Whether the caller got an error that says that no handler ran."""
+    past: Any = None
+    """The causal past of the caller's session; after the reply, that of the method's."""
+    served: Any = None
+    """The context in which the method ran."""
     handled: list[Noted] = field(default_factory=list)
 
 

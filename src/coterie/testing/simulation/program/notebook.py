@@ -57,6 +57,10 @@ class Notebook:
         self.prefix: str = f"{app}/map/"
         self.operations: list[Noted] = []
         """Reads and writes of single entries."""
+        self.merged: list[Noted] = []
+        """Those of eventual and causal maps."""
+        self.past: Callable[..., Any] = lambda *_: None
+        """`ReplicaLedger.past`, if the app has such maps."""
         self.commits: list[Committed] = []
         self.seen: list[Seen] = []
         self.fenced: list[FencedWrite] = []
@@ -145,6 +149,7 @@ class Notebook:
 
     def other(self) -> Iterator[Noted]:
         """Yield scans and streams, and what was given out by locks, sequences, schedules and rate limits."""
+        yield from self.merged
         yield from (each.noted for each in self.acquired)
         yield from (each.noted for each in self.reserved)
         yield from (each.noted for each in self.ran)

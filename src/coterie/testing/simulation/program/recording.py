@@ -17,11 +17,13 @@ from ....node import Ports
 from ....ports.store import Batch, Change, Commit, Entry, Page, Store, StoreGuarantees, Watch
 from ....ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
 from ....runtime.session_calls import unwrap
-from .evidence import FencedWrite, Seen
+from .evidence import Call, FencedWrite, Seen
 from .notebook import TAG_BYTES, Notebook
 
-__all__ = ["Gate", "RecordedStore", "RecordedWire", "recorded"]
+__all__ = ["SERVED", "Gate", "RecordedStore", "RecordedWire", "recorded"]
 
+SERVED: ContextVar[Call | None] = ContextVar("served", default=None)
+"""The request that the running code answers."""
 _QUIET: ContextVar[bool] = ContextVar("coterie_quiet", default=False)
 """Whether the code runs for the check of a promise, on whatever host."""
 _HEADER = b"\x92\xcf"
@@ -202,6 +204,7 @@ class RecordedWire:
             ran = book.begin(host, "handle", call.key)
             call.handled.append(ran)
             _QUIET.set(call.quiet)
+            SERVED.set(call)
             if not call.quiet:
                 book.enter()
             try:
@@ -213,6 +216,7 @@ class RecordedWire:
                 if not call.quiet:
                     book.leave()
             book.ok(ran)
+            call.past = call.served and book.past(None, call.served)
             return reply
 
         async def stream(received: Request) -> AsyncGenerator[bytes, None]:
@@ -269,13 +273,14 @@ class _RecordedChannel:
     ) -> bytes:
         if target.startswith("_"):
             return await self._inner.request(target, _packed(0, body), timeout_s=timeout_s, metadata=metadata)
+        past = self._notebook.past()
         if self._gate is not None:
             await self._gate.passed()
         book = self._notebook
         call = book.call(
             self._host, _method(target), self.address.partition(":")[0], quiet=self._quiet or _QUIET.get()
         )
-        counted = self._gate is not None
+        call.past, counted = past, self._gate is not None
         if counted:
             book.enter()
         try:
@@ -290,6 +295,7 @@ class _RecordedChannel:
             if counted:
                 book.leave()
         book.ok(call)
+        book.past(call.past)
         if metadata is not None and metadata.idempotency_key is not None:
             keyed = book.under(_method(target), metadata.idempotency_key, metadata.principal)
             keyed.replies.append((call, unwrap(bytes(reply))[1]))

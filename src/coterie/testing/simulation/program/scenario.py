@@ -36,6 +36,7 @@ from .notebook import Notebook
 from .observer import OBSERVER, PromiseChecker
 from .record import write_down
 from .recording import Gate, recorded
+from .replicas import ReplicaLedger
 from .runs import SETTLE_S
 from .target import find_app
 from .upgrade import begin_with_old, upgrade
@@ -89,6 +90,7 @@ class Stage:
             store.follow(Journal(store, f"{app.name}/{journal}", self.notebook))
         self.events: EventLedger = EventLedger(store, app.name, self.notebook)
         store.follow(self.events)
+        self.replicas: ReplicaLedger | None = ReplicaLedger(self) if "replication" in app.features else None
         self.actors: ActorJudge = ActorJudge(store, self.notebook)
         if "actors" in app.features:
             store.follow(self.actors)
@@ -101,9 +103,16 @@ class Stage:
     def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> Watch:
         """Return what reports the operations of `host` to the notebook."""
         gate = self.gate if client else None
+        ledgers = [self.replicas] if self.replicas else []
         return Watch(
             lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
-            [*recorders(host, self.notebook, self._holders), self.events.observer(host), self.actors],
+            [
+                *recorders(host, self.notebook, self._holders),
+                self.events.observer(host),
+                self.actors,
+                *ledgers,
+            ],
+            [each.block() for each in ledgers],
         )
 
 
@@ -165,6 +174,8 @@ async def _run(stage: Stage) -> dict[str, Any]:
     if not _has_failed(clients, observer):
         await _settle(stage, clients)
     if not _has_failed(clients, observer):
+        if stage.replicas is not None:
+            await stage.replicas.settle()
         await _final_look(stage, observer)
     await _judge(stage, clients, observer)
     return _statistics(stage, clients, observer)
@@ -243,6 +254,7 @@ async def _judge_blocks(stage: Stage) -> Broken | None:
     """Raise the first broken promise of a block; return one that could not be judged."""
     stage.notebook.clocks = {host.name: host.clock.stretches() for host in stage.world.hosts.values()}
     broken = stage.actors.broken or judge(stage.notebook)
+    broken = (stage.replicas and stage.replicas.broken) or broken
     if broken is None or broken.inconclusive or broken.promise == "executions":  # Topics say more about it.
         broken = await judge_topics(stage.app, stage.events, stage.engine.memory.log) or broken
     if broken is not None and not broken.inconclusive:
@@ -264,7 +276,8 @@ async def _judge(stage: Stage, clients: list[Client], observer: PromiseChecker) 
 def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -> dict[str, Any]:
     book = stage.notebook
     return {
-        "operations": dict(Counter(noted.outcome for noted in book.operations)),
+        "operations": dict(Counter(noted.outcome for noted in (*book.operations, *book.merged))),
+        "merged": dict(stage.replicas.checks) if stage.replicas else {},
         "calls": dict(Counter(call.outcome for call in book.calls)),
         "commits": len(book.commits),
         "runs": {client.name: client.runs for client in clients},

@@ -1,0 +1,124 @@
+"""The oracle of eventual and causal maps. It works on entries, so it serves every type. No I/O.
+
+A state *reflects* a write if it holds nothing that the write has replaced, and all that the write has added,
+unless another write has replaced that. The oracle tracks each session's causal past by itself. It never looks
+at version vectors or tokens.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeAlias
+
+from ....crdt import Dot, Entries
+from ...history.checkers.causal import GUARANTEES
+from .broken import Broken
+from .evidence import Noted
+
+__all__ = ["KeyHistory", "Past", "Write"]
+
+_EntryId: TypeAlias = tuple[bytes, int, int]
+
+
+class Past(NamedTuple):
+    """The writes that a session must see, as bit sets, in the order of `GUARANTEES`."""
+
+    written: int = 0
+    read: int = 0
+    written_before: int = 0
+    """What the authors of `read` had written earlier."""
+    read_before: int = 0
+    """What they had read earlier."""
+    remote: int = 0
+
+    def join(self, other: Past) -> Past:
+        """Return the past of a session that continues both."""
+        return Past(*(ours | theirs for ours, theirs in zip(self, other, strict=True)))
+
+    def after_reading(self, write: Write) -> Past:
+        """Return the past once the session has seen `write`."""
+        if self.read & write.bit:
+            return self
+        written, read, before, earlier, remote = write.past
+        return self.join(Past(0, write.bit, written, read, before | earlier | remote))
+
+
+@dataclass(slots=True, eq=False)
+class Write:
+    """A delta that a replica has tried to store."""
+
+    bit: int
+    added: set[_EntryId]
+    replaced: set[_EntryId]
+    acknowledged: Noted | None = None
+    past: Past = field(default_factory=Past)
+    quorum: int = 1
+    owners: tuple[str, ...] = ()
+    """The replicas of its key, if all nodes agreed on them."""
+
+
+class KeyHistory:
+    """All writes of one key."""
+
+    def __init__(self) -> None:
+        self.writes: dict[Dot, Write] = {}
+        self._replacers: defaultdict[_EntryId, list[Write]] = defaultdict(list)
+
+    def add(self, dot: Dot, before: Entries, after: Entries, number: int) -> None:
+        """Note the universe's write with this `number`, by what it did on its own replica."""
+        old, new = _ids(before), _ids(after)
+        write = self.writes[dot] = Write(1 << number, new - old, old - new)
+        for entry in write.replaced:
+            self._replacers[entry].append(write)
+
+    def stored_as(self, dot: Dot) -> Write | None:
+        """Return the write drafted with `dot`. A replica may give a caller's write a later number."""
+        later = (each for each in self.writes if each[0] == dot[0] and each >= dot)
+        return self.writes.get(dot) or self.writes.get(min(later, default=dot))
+
+    def shown_by(self, entries: Entries, past: Past) -> Past:
+        """Return the past of a session that has read `entries`."""
+        for _, writer, number, _ in entries:
+            if (write := self.writes.get((writer, number))) is not None:
+                past = past.after_reading(write)
+        return past
+
+    def check(
+        self, read: Noted, entries: Entries, writes: Iterable[Write], promise: str = ""
+    ) -> Broken | None:
+        """Return how `entries` fail to reflect one of `writes`, if they do."""
+        held = _ids(entries)
+        for write in writes:
+            if not write.replaced.isdisjoint(held):
+                anomaly, problem = "resurrected", "still holds what was deleted or replaced by"
+            elif any(each not in self._replacers for each in write.added - held):
+                anomaly, problem = "lost", "lacks"
+            else:
+                continue
+            done = write.acknowledged
+            which = (
+                f"the update on {done.host} at {done.start_ns / 1e9:.3f} s" if done else "an earlier update"
+            )
+            return Broken(
+                f"merged maps: {promise or anomaly}",
+                f"{read.key!r}, as read on {read.host}, {problem} {which}",
+                tuple(each.interval() for each in (done, read) if each),
+            )
+        return None
+
+    def check_session(self, read: Noted, entries: Entries, past: Past) -> Broken | None:
+        """Return the session guarantee that a read breaks, if there is one."""
+        checked = 0
+        for guarantee, bits in zip(GUARANTEES, past, strict=True):
+            if new := bits & ~checked:
+                writes = (each for each in self.writes.values() if each.bit & new)
+                if broken := self.check(read, entries, writes, guarantee):
+                    return broken
+            checked |= bits
+        return None
+
+
+def _ids(entries: Entries) -> set[_EntryId]:
+    return {entry[:3] for entry in entries}

@@ -1,0 +1,213 @@
+"""Records what a universe does with eventual and causal maps, and checks the replicas at its end."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ....context import CURRENT
+from ....crdt import Delta, Dot, Entries, render
+from ....replication.access import Access
+from ....replication.block import ReplicationBlock
+from ....replication.local import State
+from ....replication.log import Mutator
+from ....replication.maps import MergedMap
+from ....runtime import Block, Kind, Observer, Operation
+from ...history import MODELS
+from ...history.operations import show
+from .broken import Broken
+from .evidence import Noted
+from .merged import KeyHistory, Past
+from .recording import SERVED
+
+if TYPE_CHECKING:
+    from .scenario import Stage
+
+__all__ = ["ReplicaLedger"]
+
+_POLL_S = 0.5
+
+
+class ReplicaLedger(Observer):
+    """Judges each read as it happens. As an observer, it lets a method continue the past of its caller."""
+
+    kinds: frozenset[Kind] = frozenset({"serve"})
+
+    def __init__(self, stage: Stage) -> None:
+        self.broken: Broken | None = None
+        self.checks: Counter[str] = Counter()
+        """How often each promise was checked."""
+        self.keys: defaultdict[str, KeyHistory] = defaultdict(KeyHistory)
+        self.book = stage.notebook
+        self._stage = stage
+        self._nodes: dict[str, ReplicationBlock] = {}
+        self._pasts: dict[int, tuple[object, Past]] = {}
+        self._writes = 0
+        self.book.past = self.past
+
+    def block(self) -> type[Block]:
+        """Return a block that records the merged maps of its host."""
+        attach = self._attach
+
+        class Recording(Block):
+            name = "recording"
+
+            async def open(self) -> None:
+                if "replication" in self.runtime.app.features:  # An old version may have no merged maps.
+                    attach(self.runtime.block(ReplicationBlock))
+
+        return Recording
+
+    def _attach(self, block: ReplicationBlock) -> None:
+        bindings = block.runtime.bindings
+        for mapping in block.maps.values():
+            bindings[mapping] = _RecordedAccess(bindings[mapping], block, self)
+        if block.storage is not None:
+            self._nodes[socket.gethostname()] = block
+            for log in block.storage.logs.values():  # Garbage collection writes, too.
+                vars(log)["write"] = partial(self._write, log.write)
+
+    def _write(self, write: Any, key: str, mutate: Mutator, *more: Any, **options: Any) -> Any:
+        def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, entries = mutate(before, dot)
+            if delta is not None:
+                self._writes += 1
+                self.keys[key].add(dot, before, entries, self._writes)
+            return delta, entries
+
+        return write(key, noted, *more, **options)
+
+    def past(self, more: Past | None = None, call: Any = None) -> Past:
+        """Add `more` to the past of the session of `call`, by default the current one, and return it."""
+        if (call := call or CURRENT.get(None)) is None or call.session is None:
+            return Past()
+        identity = call.session.dependencies  # Nested `app.session()` blocks share it.
+        _, past = self._pasts.get(id(identity), (None, Past()))
+        if more is not None:
+            self._pasts[id(identity)] = identity, (past := past.join(more))
+        return past
+
+    def began(self, operation: Operation) -> None:
+        if (request := SERVED.get()) is not None and request.served is None:
+            request.served = operation.call
+            self.past(request.past, operation.call)
+
+    def owners(self, log: str, block: ReplicationBlock) -> tuple[str, ...]:
+        """Return the replicas of a log, or nothing unless `block` and all nodes agree on them."""
+        first, *others = {each.roster.owners(log) for each in (block, *self._nodes.values())}
+        return () if others else first
+
+    def judged(self, promise: str, broken: Broken | None) -> None:
+        """Count a check, and keep the first broken promise."""
+        self.checks[promise] += 1
+        self.broken = self.broken or broken
+
+    async def settle(self) -> None:
+        """Wait until all replicas agree and reflect every acknowledged write, or note that they do not."""
+        world, settle_s = self._stage.world, self._stage.trial.settle_s
+        began_s = world.time
+        while (broken := next(self._differences(), None)) and world.time < began_s + settle_s:
+            if world.time > began_s + settle_s / 6 and world.members is not None:
+                world.members.recall()  # A node that left during a partition may have the only copy.
+            await asyncio.sleep(_POLL_S)
+        self.broken = self.broken or broken
+        self.checks["keys that converged"] += 0 if broken else len(self.keys)
+
+    def _differences(self) -> Iterator[Broken]:
+        nodes = {name: each for name, each in self._nodes.items() if self._stage.world.host(name).running}
+        for key, history in self.keys.items():
+            reads, name = [], key.partition("/")[0]
+            acknowledged = [each for each in history.writes.values() if each.acknowledged]
+            declared = {host: block.maps[name] for host, block in nodes.items() if name in block.maps}
+            for host, mapping in declared.items():
+                block, log = nodes[host], mapping.log_name(key)
+                if block.storage is not None and host in block.roster.owners(log):
+                    entries, read = block.storage.log(log).get(key), self.book.begin(host, "read", key)
+                    self.book.ok(read, f"{_text(entries)} from {[entry[1:3] for entry in entries]}")
+                    reads.append(read.interval())
+                    if broken := history.check(read, entries, acknowledged):
+                        yield broken
+            if (verdict := MODELS["convergence"].decide(reads)).anomaly:
+                yield Broken("merged maps: diverged", verdict.sentence, verdict.witness)
+            wanted = min(
+                (min(each.replicas or len(declared), len(declared)) for each in declared.values()), default=0
+            )
+            if len(reads) < wanted:
+                yield Broken("merged maps: replicas", f"{key!r} has {len(reads)} of its {wanted} replicas")
+
+
+class _RecordedAccess:
+    """Stands between a map and its `Access`."""
+
+    def __init__(self, inner: Access, block: ReplicationBlock, ledger: ReplicaLedger) -> None:
+        self._inner, self._block, self._ledger = inner, block, ledger
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    @contextmanager
+    def _noted(self, f: str, key: str) -> Iterator[Noted]:
+        book = self._ledger.book
+        book.add(noted := book.begin(socket.gethostname(), f, key), book.merged)
+        try:
+            yield noted
+        except BaseException as error:
+            book.error(noted, error)
+            raise
+
+    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+        ledger, log = self._ledger, mapping.log_name(key)
+        past, history, owners = ledger.past(), ledger.keys[key], ledger.owners(log, self._block)
+        overlapping = [
+            each
+            for each in history.writes.values()
+            if owners and each.owners == owners and each.quorum + quorum > len(owners)
+        ]
+        with self._noted("get", key) as noted:
+            entries, seen = await self._inner.read(mapping, key, quorum)
+        ledger.book.ok(noted, _text(entries))
+        if overlapping and owners == ledger.owners(log, self._block):
+            ledger.judged("quorum reads", history.check(noted, entries, overlapping, "quorum"))
+        if mapping.consistency == "causal":
+            if any(past) and not CURRENT.get().session.stale:
+                ledger.judged("operations in sessions", history.check_session(noted, entries, past))
+            ledger.past(history.shown_by(entries, past))
+        return entries, seen
+
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+        ledger, log = self._ledger, mapping.log_name(key)
+        past, history, owners = ledger.past(), ledger.keys[key], ledger.owners(log, self._block)
+        drafts: list[tuple[Entries, Delta | None]] = []
+
+        def drafted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, after = mutate(before, dot)
+            drafts.append((before, delta))
+            return delta, after
+
+        with self._noted("update", key) as noted:
+            entries, seen = await self._inner.write(mapping, key, drafted, quorum)
+        ledger.book.ok(noted, _text(entries))
+        before, delta = drafts[-1]
+        write = delta and history.stored_as(delta.dot)
+        if delta and not write:
+            ledger.broken = Broken(
+                "merged maps: lost", f"no replica stored an update of {key!r}", (noted.interval(),)
+            )
+        if mapping.consistency == "causal":
+            ledger.judged("operations in sessions", history.check_session(noted, before, past))
+            past = history.shown_by(before, past)
+            ledger.past(past.join(Past(write.bit if write else 0)))
+        if write:
+            ledger.checks["acknowledged writes"] += 1
+            write.acknowledged, write.past, write.quorum = noted, past, quorum
+            write.owners = owners if owners == ledger.owners(log, self._block) else ()
+        return entries, seen
+
+
+def _text(entries: Entries) -> str:
+    return show(render(entries)) if len(entries) <= 8 else f"{len(entries)} entries"

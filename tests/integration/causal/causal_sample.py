@@ -1,0 +1,119 @@
+"""An app that passes a session along every route, and tools to run it on two nodes that are cut apart."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Any
+
+from msgspec.structs import replace
+
+from coterie import App, NotHereYet, Register, Session, Transaction, idempotent, step, wait_for
+from coterie.context import CURRENT
+from coterie.node import Connection, Node, NodeConfig, Ports, connect
+from coterie.testing import Cluster
+
+app = App("notes")
+notes = app.map("notes", Register[str], consistency="causal")
+replies = app.map("replies", Register[str], consistency="causal")
+tokens = app.map("tokens", str)
+news = app.topic("news", str, partitions=1)
+go = app.signal("go", bool)
+
+
+@app.error
+class Rejected(Exception):
+    pass
+
+
+async def write(key: str) -> None:
+    await notes.update(key, lambda note: note.set("written"))
+
+
+async def token() -> str:
+    async with app.session() as session:
+        return session.seen
+
+
+@app.service
+class Notes:
+    async def write(self, key: str) -> None:
+        await write(key)
+
+    async def read(self, key: str) -> str | None:
+        return (await notes.get(key)).value
+
+    async def fail(self, key: str) -> None:
+        await write(key)
+        raise Rejected(key)
+
+    async def stream(self, key: str, when: str) -> AsyncIterator[int]:
+        if when == "first":
+            await write(key)
+        yield 1
+        if when != "first":
+            await write(key)
+        if when == "error":
+            raise Rejected(key)
+
+    @idempotent
+    async def once(self, key: str) -> None:
+        await write(key)
+
+    async def token(self) -> str:
+        return await token()
+
+    async def publish(self, key: str) -> None:
+        await news.publish(key)
+
+
+client = app.client(Notes)
+
+
+@news.subscribe(group="readers")
+async def on_news(key: str) -> None:
+    await tokens.put(key, await token())
+
+
+@app.transactional
+async def announce(txn: Transaction, key: str) -> None:
+    txn.publish(news, key)
+
+
+@app.workflow
+async def relay(note: str) -> str:
+    if note:
+        await step(write, note)
+    await wait_for(go)  # The run leaves memory here, so its session must come back from the Store.
+    return await step(token)
+
+
+@asynccontextmanager
+async def at(node: Node, seen: str = "", *, wait_s: float = 0, stale: bool = False) -> AsyncIterator[Session]:
+    """Continue a session on `node`."""
+    outer = CURRENT.set(node.call)
+    try:
+        async with app.session(seen, wait_s=wait_s, stale=stale) as session:
+            yield session
+    finally:
+        CURRENT.reset(outer)
+
+
+async def protects(cluster: Cluster, seen: str, key: str = "key") -> bool:
+    """Return whether the node that has the write shows it to this session, and the other one refuses."""
+    answers: set[Any] = set()
+    for node in cluster.nodes:
+        async with at(node, seen):
+            try:
+                answers.add((await notes.get(key)).value)
+            except NotHereYet:
+                answers.add(NotHereYet)
+    return answers == {"written", NotHereYet}
+
+
+def ports_for(cluster: Cluster, name: str) -> Ports:
+    return replace(cluster.nodes[0].runtime.ports, wire=cluster.network.wire(name))
+
+
+def caller(cluster: Cluster, program: App = app) -> AbstractAsyncContextManager[Connection]:
+    return connect(program, config=NodeConfig(), ports=ports_for(cluster, "caller"))

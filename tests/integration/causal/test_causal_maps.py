@@ -1,0 +1,161 @@
+"""What a session gets from a replica that is behind, and how it recovers from changes that are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+from causal_sample import app, at, caller, notes, protects, replies, write
+
+from coterie import InvalidArgument, NotHereYet, Outcome, Session, Unavailable, deadline
+from coterie.crdt import Delta
+from coterie.node import Node
+from coterie.replication.block import ReplicationBlock
+from coterie.replication.roster import CAUSAL
+from coterie.runtime.sessions import Dependency
+from coterie.testing import Cluster
+
+LONG_S = 300
+
+
+async def written_on(node: Node) -> str:
+    async with at(node) as session:
+        await write("key")
+    return session.seen
+
+
+async def scan(key: str) -> Any:
+    return [item.key async for item in notes.scan(key)]
+
+
+async def watch(key: str) -> Any:
+    async with aclosing(notes.watch(key)) as changes:
+        return await anext(changes)
+
+
+@pytest.mark.parametrize("remote", [False, True])
+@pytest.mark.parametrize("operation", [notes.get, write, notes.delete, replies.get, scan, watch])
+async def test_a_replica_that_is_behind_refuses_until_it_has_caught_up(
+    split: Cluster, operation: Any, remote: bool
+) -> None:
+    seen = await written_on(split.nodes[0])
+    split.network.cut("caller", "notes-1")
+    async with caller(split) if remote else at(split.nodes[1]):
+        async with app.session(seen, wait_s=0.01):
+            with pytest.raises(NotHereYet, match="notes-2 has not yet received") as caught:
+                await operation("key")
+        assert caught.value.outcome is Outcome.NOT_APPLIED
+        async with app.session(seen, wait_s=LONG_S):
+            waiting = asyncio.ensure_future(operation("key"))
+            await asyncio.sleep(0)
+            split.network.heal("notes-1", "notes-2")
+            await waiting
+
+
+@pytest.mark.parametrize("remote", [False, True])
+@pytest.mark.parametrize("read", [notes.get, scan, watch])
+async def test_every_kind_of_read_binds_the_session(split: Cluster, read: Any, remote: bool) -> None:
+    await written_on(split.nodes[0])
+    split.network.cut("caller", "notes-2")
+    async with caller(split) if remote else at(split.nodes[0]), app.session("") as session:
+        await read("key")
+    assert await protects(split, session.seen)
+
+
+@pytest.mark.parametrize("remote", [False, True])
+async def test_a_stale_read_forgets_nothing_and_a_write_is_never_stale(split: Cluster, remote: bool) -> None:
+    seen = await written_on(split.nodes[0])
+    split.network.cut("caller", "notes-1")
+    place = caller(split) if remote else at(split.nodes[1])
+    async with place, app.session(seen, wait_s=0, stale=True) as session:
+        assert (await notes.get("key")).value is None
+        assert await scan("") == ["hello"]
+        with pytest.raises(NotHereYet):
+            await write("other")
+    assert await protects(split, session.seen)
+
+
+@pytest.mark.parametrize("node", [0, 1])
+async def test_a_caller_finds_the_replica_that_is_ahead(split: Cluster, node: int) -> None:
+    seen = await written_on(split.nodes[node])
+    async with caller(split), app.session(seen, wait_s=0):
+        assert (await notes.get("key")).value == "written"
+
+
+async def test_the_deadline_ends_the_wait(split: Cluster) -> None:
+    async with at(split.nodes[1], await written_on(split.nodes[0]), wait_s=1e9):
+        with deadline(0.01), pytest.raises(NotHereYet):
+            await notes.get("key")
+
+
+async def test_a_write_that_misses_its_quorum_still_binds_the_session(split: Cluster) -> None:
+    async with at(split.nodes[0]) as session:
+        with deadline(0.01), pytest.raises(Unavailable, match="write=2"):
+            await notes.put("key", "written", write=2)
+    assert await protects(split, session.seen)
+
+
+async def test_an_orphaned_session_recovers_once_its_node_is_forgotten(split: Cluster) -> None:
+    seen = await written_on(split.nodes[0])
+    await split.kill(0)
+    block = split.nodes[0].runtime.block(ReplicationBlock)
+    async with at(split.nodes[0], seen, wait_s=0.4):
+        with pytest.raises(NotHereYet):
+            await notes.get("key")
+    await block.forget("notes-1")
+    async with at(split.nodes[0], seen, wait_s=LONG_S) as session:
+        assert (await notes.get("key")).value is None
+    assert session.seen != seen
+    assert block.counters.lost_dependencies
+
+
+async def test_the_writes_of_a_node_that_nobody_has_met_are_not_declared_lost() -> None:
+    async with Cluster(app, nodes=1) as cluster:
+        cluster.network.cut("notes-1", "notes-2")
+        seen = await written_on(await cluster.add())
+        newcomer = await cluster.kill(1)
+        async with at(cluster.nodes[0], seen, wait_s=0.5):
+            with pytest.raises(NotHereYet):
+                await notes.get("key")
+        cluster.network.heal("notes-1", "notes-2")
+        await cluster.restart(newcomer)
+        async with at(cluster.nodes[0], seen, wait_s=LONG_S):
+            assert (await notes.get("key")).value == "written"
+
+
+async def test_a_forged_token_is_replaced_and_changes_no_replica() -> None:
+    async with Cluster(app, nodes=2) as cluster:
+        async with at(cluster.nodes[0]) as honest:
+            await write("key")
+        forged = Session()
+        forged.advance(Dependency(writer, 2**60) for writer in (min(honest.dependencies).writer, *range(200)))
+        async with at(cluster.nodes[1], forged.seen, wait_s=LONG_S) as session:
+            assert (await notes.get("key")).value == "written"
+        assert session.seen == honest.seen
+        assert not cluster.nodes[1].runtime.block(ReplicationBlock).counters.lost_dependencies
+
+
+async def test_a_token_stays_short_after_hundreds_of_writers() -> None:
+    async with Cluster(app, nodes=2) as cluster:
+        storage = cluster.nodes[0].runtime.block(ReplicationBlock).storage
+        assert storage is not None
+        log, writers = storage.log(CAUSAL), [storage.new_writer() for _ in range(400)]
+        await asyncio.gather(
+            *(log.write("notes/", lambda old, dot: (Delta(dot, ()), old), each) for each in writers)
+        )
+        seen = await written_on(cluster.nodes[0])
+        assert len(seen) < 40
+        async with at(cluster.nodes[1], seen, wait_s=LONG_S) as session:  # This node only reads.
+            assert (await notes.get("key")).value == "written"
+        assert len(session.seen) < 40
+
+
+@pytest.mark.parametrize(
+    "options", [{"seen": "?"}, {"seen": b""}, {"seen": "é.\ud800"}, {"wait_s": -1}, {"wait_s": math.inf}]
+)
+async def test_bad_arguments_are_refused(split: Cluster, options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        await app.session(**options).__aenter__()

@@ -1,0 +1,237 @@
+"""A session's context arrives wherever its work continues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+from causal_sample import (
+    Notes,
+    Rejected,
+    announce,
+    app,
+    at,
+    caller,
+    client,
+    go,
+    news,
+    ports_for,
+    protects,
+    relay,
+    token,
+    tokens,
+    write,
+)
+
+from coterie import App, idempotency_key
+from coterie.context import Metadata
+from coterie.gateway import create_asgi
+from coterie.node import Node, NodeConfig
+from coterie.ports.wire import Handlers, Request
+from coterie.runtime.session_calls import SessionChannel
+from coterie.testing import Cluster
+from coterie.workflows import Runs
+
+
+async def failing(key: str) -> None:
+    with pytest.raises(Rejected, match=key):
+        await client.fail(key)
+
+
+async def first_item(key: str) -> None:
+    stream: Any = client.stream(key, "first")
+    async with aclosing(stream):
+        assert await anext(stream) == 1
+
+
+async def whole_stream(key: str) -> None:
+    assert [each async for each in client.stream(key, "last")] == [1]
+
+
+async def failing_stream(key: str) -> None:
+    with pytest.raises(Rejected):
+        _ = [each async for each in client.stream(key, "error")]
+
+
+async def replayed(key: str) -> None:
+    with idempotency_key("same"):
+        async with app.session(""):
+            await client.once(key)
+        await client.once(key)
+
+
+async def concurrent(key: str) -> None:
+    await asyncio.gather(client.write(key), client.token(), client.token())
+
+
+async def workflow(key: str) -> None:
+    run = await relay.start(key)
+    await run.signal(go, True)
+    await run.result()
+
+
+@pytest.mark.parametrize("remote", [False, True])
+@pytest.mark.parametrize(
+    "route",
+    [write, client.write, failing, first_item, whole_stream, failing_stream, replayed, concurrent, workflow],
+)
+async def test_a_write_comes_back_to_the_session_that_caused_it(
+    split: Cluster, route: Callable[[str], Awaitable[None]], remote: bool
+) -> None:
+    async with caller(split) if remote else at(split.nodes[0]):
+        await route("key")
+        assert await protects(split, await token())
+        assert await protects(split, await client.token())
+    assert not await protects(split, "")
+
+
+async def handled(key: str) -> str:
+    while (seen := await tokens.get(key)) is None:
+        await asyncio.sleep(0.01)
+    return seen
+
+
+@pytest.mark.parametrize("publish", [news.publish, announce, lambda key: news.publish_many([key])])
+async def test_handlers_and_readers_continue_the_session_of_the_publisher(
+    split: Cluster, publish: Callable[[str], Awaitable[None]]
+) -> None:
+    async with at(split.nodes[0]):
+        await write("key")
+        await publish("key")
+        assert await protects(split, await handled("key"))
+    events: Any = news.read(start="earliest")
+    async with at(split.nodes[1]) as reader, aclosing(events):
+        assert "coterie-seen" not in (await anext(events)).headers
+    assert await protects(split, reader.seen)
+
+
+async def test_a_token_without_a_valid_signature_never_reaches_a_handler(split: Cluster) -> None:
+    async with at(split.nodes[0]) as session:
+        await write("key")
+    forged = session.seen.partition(".")[0] + ".forged"
+    async with caller(split):
+        for name, seen in (("signed", session.seen), ("forged", forged)):
+            async with app.session(seen):
+                assert await protects(split, await client.token())
+                await client.publish(name)
+        await news.publish("header", headers={"coterie-seen": forged.partition(".")[0]})
+        assert await protects(split, await handled("signed"))
+        assert await handled("forged") == await handled("header") == ""
+
+
+@pytest.mark.parametrize("writer", ["starter", "step", "signaller"])
+async def test_a_run_keeps_its_session_in_the_store(split: Cluster, writer: str) -> None:
+    async with at(split.nodes[0]):
+        if writer == "starter":
+            await write("key")
+        run = await relay.start("key" if writer == "step" else "")
+        while not (await split.nodes[0].call.bindings[Runs].read(run.path)).signals:
+            await asyncio.sleep(0.01)
+    async with at(split.nodes[0]):
+        if writer == "signaller":
+            await write("key")
+        await run.signal(go, True)
+        assert await protects(split, await run.result())
+
+
+async def test_a_node_without_causal_maps_passes_the_session_on(split: Cluster) -> None:
+    front, outside = App("notes"), App("notes")
+    back = front.client(Notes)
+
+    @front.service
+    class Front:
+        async def write(self, key: str) -> None:
+            await back.write(key)
+
+    entrance = outside.client(Front)
+    config = NodeConfig(name="front", listen="memory:0", http="off")
+    async with Node(front, config, ports=ports_for(split, "front")), caller(split, outside):
+        async with outside.session() as session:
+            await entrance.write("key")
+        await entrance.write("without a session")
+    assert await protects(split, session.seen)
+
+
+async def test_an_older_node_forwards_the_context_and_gets_a_plain_answer(split: Cluster) -> None:
+    wire = split.network.wire("old")
+
+    async def forward(request: Request) -> bytes:
+        assert request.metadata is not None
+        known = Metadata(*msgspec.structs.astuple(request.metadata)[:7])  # The fields of the last release.
+        channel = wire.connect(split.nodes[1].runtime.address)
+        reply = await channel.request(request.target, request.body, timeout_s=60, metadata=known)
+        return msgspec.msgpack.encode(msgspec.msgpack.decode(reply))
+
+    no_streams: Any = None
+    old = await wire.listen("memory:0", Handlers(request=forward, stream=no_streams))
+    async with at(split.nodes[0]) as session:
+        await write("key")
+    reply = await SessionChannel(wire.connect(old.address), session).request(
+        "Notes.token", b"\x90", timeout_s=60
+    )
+    await wire.close()
+    assert await protects(split, msgspec.msgpack.decode(reply))
+    assert await protects(split, session.seen)
+
+
+@pytest.fixture
+async def browser(split: Cluster) -> AsyncIterator[httpx.AsyncClient]:
+    """A client behind a load balancer. The header `node` chooses the node."""
+    gateways = [create_asgi(node, runtime=node.runtime) for node in split.nodes]
+
+    async def balance(scope: Any, receive: Any, send: Any) -> None:
+        await gateways[int(dict(scope["headers"]).get(b"node", 0))](scope, receive, send)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(balance), base_url="http://127.0.0.1") as http:
+        yield http
+
+
+@pytest.mark.parametrize("method", ["write", "fail"])
+async def test_the_cookie_carries_a_browser(split: Cluster, browser: httpx.AsyncClient, method: str) -> None:
+    written = await browser.post(f"/Notes/{method}", json={"key": "key"})
+    assert await protects(split, written.headers["coterie-seen"])
+    refused = await browser.post("/Notes/read", json={"key": "key"}, headers={"node": "1"})
+    assert (refused.status_code, refused.json()["code"]) == (503, "not_here_yet")
+    assert "retry-after" in refused.headers
+    stale = await browser.post(
+        "/Notes/read", json={"key": "key"}, headers={"node": "1", "coterie-stale": "true"}
+    )
+    assert stale.json() is None
+    assert await protects(split, browser.cookies["coterie-seen"])
+    fresh = await browser.post("/Notes/read", json={"key": "key"}, headers={"node": "1", "coterie-seen": ""})
+    assert fresh.json() is None
+
+
+@pytest.mark.parametrize("bad", ["nonsense!", "AAAA", "gQEA", "g" * 5000])
+async def test_a_malformed_header_is_refused_and_a_malformed_cookie_replaced(
+    browser: httpx.AsyncClient, bad: str
+) -> None:
+    refused = await browser.post("/Notes/read", json={"key": "hello"}, headers={"coterie-seen": bad})
+    assert refused.status_code == 400
+    assert "not the token of a session" in refused.text
+    read = await browser.post("/Notes/read", json={"key": "hello"}, headers={"cookie": f"coterie-seen={bad}"})
+    assert read.json() == "both"
+    assert read.cookies["coterie-seen"] == read.headers["coterie-seen"]
+
+
+async def test_the_middleware_gives_each_request_its_own_session() -> None:
+    async def endpoint(scope: Any, _receive: Any, send: Any) -> None:
+        if scope["method"] == "POST":
+            await write("key")
+        await send({"type": "http.response.start", "status": 200})
+        await send({"type": "http.response.body", "body": (await token()).encode()})
+
+    transport = httpx.ASGITransport(app.asgi().middleware(endpoint))
+    async with (
+        Cluster(app, nodes=1),
+        httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as http,
+    ):
+        seen = (await http.post("/")).headers["coterie-seen"]
+        assert (await http.get("/")).text == seen != ""
+        http.cookies.clear()
+        assert (await http.get("/")).text == ""

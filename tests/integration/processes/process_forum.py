@@ -1,0 +1,38 @@
+"""Eventual, partitioned and causal maps behind HTTP, for real partitions."""
+
+from coterie import AddWinsSet, App, Register
+
+app = App("forum")
+posts = app.map("posts", Register[int], consistency="causal")
+SETS = {
+    "everywhere": app.map("everywhere", AddWinsSet[int], consistency="eventual"),
+    "two": app.map("two", AddWinsSet[int], consistency="eventual", replicas=2),
+}
+
+
+@app.service
+class Forum:
+    async def write(self, key: str, value: int) -> None:
+        async with app.session(wait_s=0.1):
+            await posts.update(key, lambda post: post.set(value))
+
+    async def read(self, key: str) -> int | None:
+        async with app.session(wait_s=0.1):
+            return (await posts.get(key)).value
+
+    async def add(self, name: str, value: int) -> None:
+        await SETS[name].update(str(value % 4), lambda tags: tags.add(value))
+
+    async def remove(self, name: str, value: int) -> bool:
+        """Return whether the removal has seen the element."""
+        found = []
+
+        def remove(tags: AddWinsSet[int]) -> None:
+            found.append(value in tags)
+            tags.remove(value)
+
+        await SETS[name].update(str(value % 4), remove)
+        return found[-1]
+
+    async def elements(self, name: str) -> list[int]:
+        return sorted([each for key in "0123" for each in await SETS[name].get(key)])

@@ -1,0 +1,185 @@
+"""Merged maps on real processes, under `kill -9` and real partitions. Clients judge what HTTP tells them.
+
+Three nodes, Redis and the clients each have a network namespace. `COTERIE_LAB_ROUNDS` makes the run longer,
+and `COTERIE_CRASH_SEED` repeats its choices. Add `-s` to see the counts.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import subprocess
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from process_harness import Coterie, eventually
+
+from coterie import Outcome, Unavailable
+from coterie.testing.history import Recorder, check
+from coterie.testing.lab import find, linux
+from coterie.testing.lab.namespaces import Namespaces, find_obstacle
+
+pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt", "src/coterie/runtime")
+
+PROGRAM = str(Path(__file__).with_name("process_forum.py"))
+SECRET = "the-secret-of-this-cluster"
+NODES, KEYS, SETS = "abc", "xyz", ("everywhere", "two")
+
+
+class Lab:
+    """The hosts, and the faults that hit them."""
+
+    def __init__(self, start: Callable[..., Coterie]) -> None:
+        self.network = Namespaces([*NODES, "engine", "client"])
+        self.nodes: dict[str, Coterie] = {}
+        self._start = start
+
+    def run(self, *names: str) -> None:
+        environment = {
+            "COTERIE_CLUSTER_KEY": SECRET,
+            "COTERIE_HTTP_TOKEN": SECRET,
+            "COTERIE_ENGINE": f"redis://:{SECRET}@{self.network.address('engine')}",
+            "COTERIE_LEASE_S": "3",
+        }
+        for name in names:
+            words = f"--json --name {name} --data {name} --listen 0.0.0.0:7400 --http 0.0.0.0:80"
+            with linux.entered(self.network.of(name)):
+                self.nodes[name] = self._start("run", PROGRAM, *words.split(), environment=environment)
+        for name in names:
+            self.nodes[name].wait_event("ready")
+
+    def isolate(self, name: str) -> None:
+        others = [each for each in (*NODES, "engine") if each != name]
+        self.network.apply([pair for other in others for pair in ((name, other), (other, name))], {})
+
+    def heal(self) -> None:
+        self.network.apply([], {})
+
+
+@pytest.fixture
+def lab(start: Callable[..., Coterie], tmp_path: Path) -> Iterator[Lab]:
+    if reason := find_obstacle():
+        pytest.skip(f"no network namespaces: {reason}")
+    lab, redis = Lab(start), find("redis")
+    words = [redis.path, "--requirepass", SECRET, "--appendonly", "yes", "--appendfsync", "always"]
+    with linux.entered(lab.network.of("engine")):
+        server = subprocess.Popen(words, cwd=tmp_path, stdout=subprocess.PIPE, env=redis.environment())
+    with server, linux.entered(lab.network.of("client")):
+        try:
+            assert any(b"Ready to accept" in line for line in server.stdout or ())
+            lab.run(*NODES)
+            yield lab
+        finally:
+            for node in lab.nodes.values():
+                node.kill()
+            server.kill()
+
+
+class Users:
+    """Sessions that go to a random node for each request, and what they were told."""
+
+    def __init__(self, lab: Lab, http: httpx.Client, rng: random.Random) -> None:
+        self.recorder = Recorder(time.monotonic_ns)
+        self.counts: Counter[str] = Counter()
+        self.tokens: dict[int, str] = {}
+        self.kept: dict[str, set[int]] = {name: set() for name in SETS}
+        self.removed: dict[str, set[int]] = {name: set() for name in SETS}
+        self._lab, self._http, self._rng, self._values = lab, http, rng, itertools.count(1)
+
+    def call(self, node: str, method: str, session: int = -1, **arguments: Any) -> Any:
+        url = f"http://{self._lab.network.address(node)}/Forum/{method}"
+        headers = {"authorization": f"Bearer {SECRET}", "coterie-seen": self.tokens.get(session, "")}
+        try:
+            response = self._http.post(url, json=arguments, headers=headers)
+        except httpx.TransportError as error:
+            self.counts["no answer"] += 1
+            raise Unavailable(str(error)) from error
+        if session >= 0:
+            self.tokens[session] = response.headers["coterie-seen"]
+        self.counts[method if response.is_success else response.json()["code"]] += 1
+        if not response.is_success:
+            assert response.status_code in {503, 504}, response.text
+            raise Unavailable(response.text, outcome=Outcome(response.json()["outcome"]))
+        return response.json()
+
+    def write(self, node: str, session: int, key: str) -> None:
+        value = next(self._values)
+        with self.recorder.operation(session, "write", key=key, value=value):
+            self.call(node, "write", session, key=key, value=value)
+
+    def read(self, node: str, session: int, key: str) -> None:
+        with self.recorder.operation(session, "read", key=key) as running:
+            running.result = self.call(node, "read", session, key=key)
+
+    def change_set(self, node: str, name: str) -> None:
+        if self.kept[name] and self._rng.random() < 0.4:
+            value = self._rng.choice(sorted(self.kept[name]))
+            self.kept[name].remove(value)  # Without an answer, either outcome is right.
+            (self.removed if self.call(node, "remove", name=name, value=value) else self.kept)[name].add(
+                value
+            )
+        else:
+            self.call(node, "add", name=name, value=(value := next(self._values)))
+            self.kept[name].add(value)
+
+    def work(self, steps: int) -> None:
+        choice = self._rng.choice
+        for _ in range(steps):
+            with suppress(Unavailable):
+                choice((self.read, self.read, self.write))(choice(NODES), choice(range(4)), choice(KEYS))
+            with suppress(Unavailable):
+                self.change_set(choice(NODES), choice(SETS))
+
+    def converged(self) -> bool:
+        """Return whether all nodes agree, have all acknowledged elements, and none that was removed."""
+        time.sleep(0.1)
+        with suppress(Unavailable):
+            for name in SETS:
+                found, *others = {frozenset(self.call(node, "elements", name=name)) for node in NODES}
+                if others or self.kept[name] - found or self.removed[name] & found:
+                    return False
+            for node, session, key in itertools.product(NODES, range(4), KEYS):
+                self.read(node, session, key)
+            return all(len({self.call(node, "read", key=key) for node in NODES}) == 1 for key in KEYS)
+        return False
+
+
+def test_sessions_hold_and_replicas_converge(lab: Lab) -> None:
+    seed = int(os.environ.get("COTERIE_CRASH_SEED") or random.randrange(2**32))
+    print(f"COTERIE_CRASH_SEED={seed}")
+    rng = random.Random(seed)
+    with httpx.Client(timeout=60, trust_env=False) as http:
+        users = Users(lab, http, rng)
+        for _ in range(int(os.environ.get("COTERIE_LAB_ROUNDS", "2"))):
+            users.work(20)
+            lab.isolate(isolated := rng.choice(NODES))
+            users.work(60)
+            victim = rng.choice([isolated, rng.choice(NODES)])
+            killer = threading.Timer(
+                rng.random() / 5, lab.nodes[victim].kill
+            )  # While requests are under way.
+            killer.start()
+            users.work(20)
+            killer.join()
+            lab.heal()
+            lab.run(victim)
+        eventually(users.converged, "all replicas agree on what was acknowledged")
+        verdict = check(users.recorder.history, "causal")
+        print(dict(users.counts))
+        assert verdict.ok, verdict.sentence
+        assert users.counts["not_here_yet"]
+        assert all(users.removed.values())
+
+        # The control: the same checker catches a client that drops its token.
+        lab.isolate("a")
+        users.write("a", -1, "control")
+        users.read("b", -1, "control")
+        assert check(users.recorder.history, "causal").anomaly == "read-your-writes"

@@ -1,0 +1,62 @@
+"""Sessions that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
+
+coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 8s
+"""
+
+import random
+
+from coterie import AddWinsSet, App, Counter, Record, Register, RemoveWinsSet, deadline
+
+app = App("wanderers")
+
+
+class Item(Record):
+    tags: AddWinsSet[int]
+    bans: RemoveWinsSet[int]
+    votes: Counter
+    title: Register[int]
+
+
+posts = app.map("posts", Item, consistency="causal")
+replies = app.map("replies", Item, consistency="causal")
+everywhere = app.map("everywhere", Item, consistency="eventual")
+partitioned = app.map("partitioned", Item, consistency="eventual", replicas=2)
+
+
+def change(item: Item) -> None:
+    changes = (
+        item.tags.add,
+        item.tags.remove,
+        item.bans.add,
+        item.bans.remove,
+        item.votes.add,
+        item.title.set,
+    )
+    random.choice(changes)(random.randint(1, 2))
+
+
+async def act() -> None:
+    for mapping in (random.choice((posts, replies)), random.choice((everywhere, partitioned))):
+        key, quorum, dice = random.choice("aab"), random.choice((1, 1, 1, 2)), random.random()
+        if dice < 0.45:
+            await mapping.get(key, read=quorum)
+        elif dice < 0.9:
+            await mapping.update(key, change, write=quorum)
+        else:
+            await mapping.delete(key, write=quorum)
+
+
+@app.service
+class Forum:
+    async def act(self) -> None:
+        await act()
+
+
+forum = app.client(Forum)
+
+
+@app.workload(clients=2, pause_s=0.4)
+async def wanderer() -> None:
+    async with app.session(wait_s=0.3, stale=random.random() < 0.1):
+        with deadline(0.8):
+            await (act() if random.random() < 0.2 else forum.act())
