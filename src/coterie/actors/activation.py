@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from ..context import CURRENT, Call, Metadata, Principal
+from ..context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ..errors import (
     Fenced,
     InvalidArgument,
@@ -229,7 +229,7 @@ class Activation:
         self.saved = self._state = host.encode_state(actor.state)
         if "on_activate" in spec.hooks:
             hook = Turn(self, spec.method("on_activate"), (), host.new_id(), (*turn.callers, turn.label))
-            token = CURRENT.set(self.own_call(here.deadline))
+            token = CURRENT.set(self.own_call(here.deadline, save_session()))
             try:
                 await self._execute(hook, CURRENT.get())
             finally:
@@ -244,6 +244,7 @@ class Activation:
                 hint="use a new key for each message; code that is retried must pass the same arguments",
             )
         self.host.count("duplicate")
+        load_session(reply.seen)
         if reply.error is None:
             return reply.value
         code, message, hint, outcome = reply.error
@@ -265,7 +266,9 @@ class Activation:
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
         stepped = turn.execution is not None and turn.execution.journal.keys
         if writes or (turn.replies and (stepped or not turn.first)):
-            record = self.seal(encode(Reply(_digest(turn), reply))) if turn.replies else None
+            record = (
+                self.seal(encode(Reply(_digest(turn), reply, None, save_session()))) if turn.replies else None
+            )
             (self.saver or Saver(self)).add(turn, state, writes, record)
         self._state, self._newer = state, newer
         if effects is not None:
@@ -282,7 +285,9 @@ class Activation:
                 return Moved(f"a step of {self.name} was refused: {error}", outcome=Outcome.UNKNOWN)
         if turn.replies and not turn.first and errors.find(error) and outcome_of(error) is Outcome.UNKNOWN:
             sent = errors.to_failure(error)
-            reply = Reply(_digest(turn), sent.detail, (sent.code, sent.message, sent.hint, sent.outcome))
+            reply = Reply(
+                _digest(turn), sent.detail, (sent.code, sent.message, sent.hint, sent.outcome), save_session()
+            )
             (self.saver or Saver(self)).add(turn, self._state, {}, self.seal(encode(reply)))
         return error
 
@@ -296,15 +301,17 @@ class Activation:
 
     # What the actor does by itself.
 
-    def own_call(self, deadline: float | None) -> Call:
+    def own_call(self, deadline: float | None, seen: str = "") -> Call:
         """Return the call for a hook, a timer or a reminder: it runs as the app, for the actor's tenant."""
         tenant, _ = self.host.spec.split(self.path)
         metadata = Metadata(principal=Principal("node", "", tenant)) if tenant else None
-        return replace(self.host.runtime.call, deadline=deadline, metadata=metadata, acted=False)
+        root = self.host.runtime.call
+        session = root.session and root.bindings["sessions"].start(seen)
+        return replace(root, deadline=deadline, metadata=metadata, acted=False, session=session)
 
-    async def run_own(self, turn: Turn) -> None:
+    async def run_own(self, turn: Turn, seen: str) -> None:
         """Run a timer or a reminder. The current task must exist only for that."""
-        here = self.own_call(self.host.loop.time() + self.host.spec.reminder_timeout_s)
+        here = self.own_call(self.host.loop.time() + self.host.spec.reminder_timeout_s, seen)
         CURRENT.set(here)
         async with asyncio.timeout_at(here.deadline):
             await self.host.observe(turn, here)
@@ -327,7 +334,7 @@ class Activation:
 
         with self.host.logging_failure(f"the timer {self.name}.{timer.method.name}"):
             await self.run_own(
-                Turn(self, replace(timer.method, call=call), timer.arguments, self.host.new_id())
+                Turn(self, replace(timer.method, call=call), timer.arguments, self.host.new_id()), timer.seen
             )
         if timer.every_s is not None and is_set():
             self._set_timer(timer.method.name, timer._replace(after_s=timer.every_s))

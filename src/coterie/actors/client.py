@@ -123,7 +123,11 @@ class ActorBinding:
                 if address == self._runtime.address:
                     reply = await self._call_here(plan, sent, callee(here, now + timeout_s, metadata))
                 else:
-                    channel = self._channels[address]
+                    channel = (
+                        self._channels.within(here.session, address)
+                        if here.session
+                        else self._channels[address]
+                    )
                     reply = await channel.request(sent[0], sent[1], timeout_s=timeout_s, metadata=metadata)
             except (CoterieError, Failure) as error:
                 retries = retries or _Retries(self._services, plan, path, min(until, now + RETRY_WINDOW_S))

@@ -57,6 +57,8 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result, or the detail of a declared error."""
     error: tuple[str, str, str, Outcome] | None = None
     """Code, message, hint and outcome of a declared error."""
+    seen: str = ""
+    """The causal context at the end of the message."""
 
 
 class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -72,6 +74,8 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     retry_at: float = 0.0
     error: str = ""
     """The type of the last error. Its message is only logged, since it may hold data."""
+    seen: str = ""
+    """The causal context in which it was set."""
 
     @property
     def next_attempt(self) -> float:

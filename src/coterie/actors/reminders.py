@@ -141,7 +141,7 @@ class Reminders:
             effects.set_reminder(check.key, following)
         method, arguments = host.method_of(reminder.target), host.decoder(reminder.target)(body)
         await activation.run_own(
-            Turn(activation, method, arguments, id_, first=False, keyed=True, effects=effects)
+            Turn(activation, method, arguments, id_, first=False, keyed=True, effects=effects), reminder.seen
         )
 
     async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ..codec import UNREADABLE
-from ..context import CURRENT
+from ..context import CURRENT, save_session
 from ..errors import InvalidArgument
 from ..ports.store import Check
 from ..runtime import Execution, Journal, Step
@@ -32,6 +32,7 @@ class Timer(NamedTuple):
     arguments: tuple[Any, ...]
     after_s: float
     every_s: float | None
+    seen: str
 
 
 class Turn(msgspec.Struct, eq=False):
@@ -117,7 +118,10 @@ class Effects:
             raise method.spec.bad_argument(target, str(error)) from error
         key, due = self._key(method, name), activation.host.clock.time() + after_s
         id_ = derived_id(self._id, key)
-        self.set_reminder(key, Reminder(id_, activation.path, target, activation.seal(body), due, every_s))
+        self.set_reminder(
+            key,
+            Reminder(id_, activation.path, target, activation.seal(body), due, every_s, seen=save_session()),
+        )
 
     def set_reminder(self, key: str, reminder: Reminder) -> None:
         self.writes[key], self.due[key] = encode(reminder), reminder.due
@@ -130,7 +134,7 @@ class Effects:
     ) -> None:
         _check_times(after_s, every_s)
         method = self._method(function)
-        self.timers[method.name] = Timer(method, args, after_s, every_s)
+        self.timers[method.name] = Timer(method, args, after_s, every_s, save_session())
 
     def cancel_timer(self, function: object) -> None:
         self.timers[self._method(function).name] = None

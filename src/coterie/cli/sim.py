@@ -86,6 +86,9 @@ def _weak(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str,
     help="How long faults happen in a universe, in virtual time.",
 )
 @click.option(
+    "--intensity", type=click.IntRange(1, 100), default=1, help="Inject this many times as many faults."
+)
+@click.option(
     "--weak",
     callback=_weak,
     metavar="WEAKNESS,...",
@@ -137,6 +140,7 @@ def _run(target: str, app: str, folder: str, old: tuple[str, ...], options: dict
         app=app,
         nodes=options["nodes"],
         duration_s=options["duration_s"],
+        intensity=options["intensity"],
         faults=options["faults"],
         weak=options["weak"],
         old=old,

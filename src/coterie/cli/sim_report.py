@@ -293,6 +293,8 @@ def _options(trial: Trial) -> Iterator[str]:
         yield from ("--faults", ",".join(trial.faults or ()) or "none")
     if trial.duration_s != default.duration_s:
         yield from ("--time", f"{trial.duration_s:g}s")
+    if trial.intensity != default.intensity:
+        yield from ("--intensity", str(trial.intensity))
     if trial.weak:
         yield from ("--weak", ",".join(trial.weak))
     if trial.old:

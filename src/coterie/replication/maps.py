@@ -89,7 +89,8 @@ class MergedMap(Generic[M]):
         Raises `Unavailable` if fewer answer.
         """
         access, stored = self._locate(key, "read", read)
-        entries, _ = await access.read(self, stored, read)
+        with access.operations.begin("get", self.name, stored):
+            entries, _ = await access.read(self, stored, read)
         return self.kind.view(entries)
 
     async def update(self, key: str, fn: Callable[[M], object], *, write: int = 1) -> M:
@@ -131,7 +132,8 @@ class MergedMap(Generic[M]):
             return delta, entries
 
         try:
-            entries, _ = await access.write(self, stored, noted, quorum)
+            with access.operations.begin("update", self.name, stored):
+                entries, _ = await access.write(self, stored, noted, quorum)
         except BaseException as error:
             changed = changed and outcome_of(error) is not Outcome.NOT_APPLIED
             raise

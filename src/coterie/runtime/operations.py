@@ -35,6 +35,8 @@ Kind: TypeAlias = Literal[
     "read",  # one entry of a map is read; subject: its key
     "scan",  # entries of a map are read in order; subject: prefix and limit; progress: each `Item`
     "commit",  # one commit to the maps; subject: the `Commit`
+    "get",  # a key of an eventual or causal map is read, including any wait; subject: the stored key
+    "update",  # such a key is changed; subject: the stored key
     "transaction",  # a transactional function until it has committed; progress: each `Transaction` to commit
     "acquire",  # waiting for a lock, an election or a semaphore; subject: the `QueueSpec`; result: the lease
     "reserve",  # a block of numbers of a sequence; subject: the `Sequence` and how many
@@ -47,7 +49,7 @@ Kind: TypeAlias = Literal[
     "dead_letter",  # a group gives an event up; subject: the `Delivery`
 ]
 KINDS: frozenset[Kind] = frozenset(get_args(Kind))
-_TRACED = frozenset({"read", "scan", "commit", "transaction", "acquire"})
+_TRACED = frozenset({"read", "scan", "commit", "get", "update", "transaction", "acquire"})
 """These get a span here. Calls, events and runs pass a context on, so their blocks start their spans."""
 
 
@@ -196,7 +198,8 @@ class _SpanObserver(Observer):
         elif kind == "transaction":
             self._span = parent.child(f"transaction {name}", "internal", {})
         else:
-            attributes = {**parent.tracer.database, "db.operation.name": kind, "db.collection.name": name}
+            system = {"db.system.name": "coterie"} if kind in {"get", "update"} else parent.tracer.database
+            attributes = {**system, "db.operation.name": kind, "db.collection.name": name}
             self._span = parent.child(f"{kind} {name}".rstrip(), "client", attributes)
             return
         if self._span is not None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import App, NotHereYet, Register, Session, Transaction, idempotent, step, wait_for
+from coterie import Actor, App, NotHereYet, Register, Session, Transaction, idempotent, step, wait_for
 from coterie.context import CURRENT
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
 from coterie.testing import Cluster
@@ -68,6 +68,23 @@ class Notes:
 
 
 client = app.client(Notes)
+
+
+@app.actor
+class Clerk(Actor[list[str]]):
+    async def write(self, note: str) -> None:
+        self.state.append(note)
+        await write(note)
+
+    async def later(self) -> None:
+        self.remind(self.report, "reminder", after_s=0)
+        self.start_timer(self.report, "timer", after_s=0)
+
+    async def report(self, name: str) -> None:
+        await tokens.put(name, await token())
+
+
+clerks = app.client(Clerk)
 
 
 @news.subscribe(group="readers")

@@ -17,6 +17,7 @@ from causal_sample import (
     app,
     at,
     caller,
+    clerks,
     client,
     go,
     news,
@@ -65,6 +66,13 @@ async def replayed(key: str) -> None:
         await client.once(key)
 
 
+async def message(key: str) -> None:
+    with idempotency_key("same"):  # The second one gets the recorded reply.
+        async with app.session(""):
+            await clerks.for_key("a").write(key)
+        await clerks.for_key("a").write(key)
+
+
 async def concurrent(key: str) -> None:
     await asyncio.gather(client.write(key), client.token(), client.token())
 
@@ -78,12 +86,23 @@ async def workflow(key: str) -> None:
 @pytest.mark.parametrize("remote", [False, True])
 @pytest.mark.parametrize(
     "route",
-    [write, client.write, failing, first_item, whole_stream, failing_stream, replayed, concurrent, workflow],
+    [
+        write,
+        client.write,
+        failing,
+        first_item,
+        whole_stream,
+        failing_stream,
+        replayed,
+        message,
+        concurrent,
+        workflow,
+    ],
 )
 async def test_a_write_comes_back_to_the_session_that_caused_it(
     split: Cluster, route: Callable[[str], Awaitable[None]], remote: bool
 ) -> None:
-    async with caller(split) if remote else at(split.nodes[0]):
+    async with caller(split) if remote or route is message else at(split.nodes[0]):
         await route("key")
         assert await protects(split, await token())
         assert await protects(split, await client.token())
@@ -108,6 +127,14 @@ async def test_handlers_and_readers_continue_the_session_of_the_publisher(
     async with at(split.nodes[1]) as reader, aclosing(events):
         assert "coterie-seen" not in (await anext(events)).headers
     assert await protects(split, reader.seen)
+
+
+async def test_reminders_and_timers_continue_the_session_that_set_them(split: Cluster) -> None:
+    async with caller(split):
+        await write("key")
+        await clerks.for_key("a").later()
+        assert await protects(split, await handled("reminder"))
+        assert await protects(split, await handled("timer"))
 
 
 async def test_a_token_without_a_valid_signature_never_reaches_a_handler(split: Cluster) -> None:
@@ -150,10 +177,13 @@ async def test_a_node_without_causal_maps_passes_the_session_on(split: Cluster) 
 
     entrance = outside.client(Front)
     config = NodeConfig(name="front", listen="memory:0", http="off")
-    async with Node(front, config, ports=ports_for(split, "front")), caller(split, outside):
+    node = Node(front, config, ports=ports_for(split, "front"))
+    await node.start()
+    async with caller(split, outside):
         async with outside.session() as session:
             await entrance.write("key")
         await entrance.write("without a session")
+    await node.close()
     assert await protects(split, session.seen)
 
 

@@ -57,6 +57,8 @@ class Trial:
     nodes: int = 3
     duration_s: float = 60.0
     """How long faults happen, in virtual seconds."""
+    intensity: int = 1
+    """How many times as many faults as usual."""
     settle_s: float = 60.0
     """How long pending operations may take to end after the faults."""
     faults: tuple[str, ...] | None = None
@@ -193,11 +195,11 @@ async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGe
     near = tuple(name for name in on if name in NETWORK_FAULTS)
     async with AsyncExitStack() as stack:
         if on:
-            most = max(1, round(trial.duration_s / 5))
+            most = max(1, round(trial.intensity * trial.duration_s / 5))
             storm = world.storm(trial.duration_s, classes=on, hosts=hosts, most=most, use_swarm=False)
             await stack.enter_async_context(storm)
         if near:
-            most = max(1, round(trial.duration_s / 20))
+            most = max(1, round(trial.intensity * trial.duration_s / 20))
             everybody = [*hosts, *clients]
             storm = world.storm(trial.duration_s, classes=near, hosts=everybody, most=most, use_swarm=False)
             await stack.enter_async_context(storm)
