@@ -147,6 +147,10 @@ CHECKS: Mapping[str, Check] = {
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
     ),
+    "obsolete_index": Check(
+        "warning", "state", "coterie map drop-index TARGET -- {name} {0}",
+        "No running node declares it, but it takes space and slows down writes to the map.",
+    ),
     "logs_dropped": Check(
         "warning", "errors", "coterie log-level TARGET",
         "The log has gaps, because whatever reads standard error is too slow. Calls are not delayed, and "
@@ -155,6 +159,10 @@ CHECKS: Mapping[str, Check] = {
     "breaker_open": Check(
         "healing", "services", "coterie policies TARGET",
         "Calls go to other nodes or fail at once. The breaker closes when trial calls succeed.",
+    ),
+    "index_not_ready": Check(
+        "healing", "state", "coterie map indexes TARGET",
+        "Until it is ready, lookups scan the map, or fail if the map is large.",
     ),
     "node_suspected": Check(
         "healing", "nodes", "coterie top TARGET",

@@ -22,6 +22,7 @@ from ..topics.facts import GroupFacts
 from ..workflows.records import Head
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
+from .indexes import IndexSummary
 from .splits import SplitSummary
 from .text import counted, span
 
@@ -69,6 +70,7 @@ class Facts:
     jobs: list[JobState] = field(default_factory=list)
     parked: list[Head] = field(default_factory=list)
     transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
+    indexes: list[IndexSummary] = field(default_factory=list)
     splits: list[SplitSummary] = field(default_factory=list)
     dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
     """The group and the error of each, by topic."""
@@ -286,6 +288,15 @@ def _splits(facts: Facts) -> Iterator[Finding]:
                 yield finding("split_database", summary, split.name)
 
 
+def _indexes(facts: Facts) -> Iterator[Finding]:
+    for each in facts.indexes:
+        summary = f"The index {each.id} of the map {each.map} is {each.state}"
+        if each.state == "obsolete":
+            yield finding("obsolete_index", summary, each.id, name=each.map)
+        elif each.state != "ready" and facts.members:
+            yield finding("index_not_ready", summary, each.map)
+
+
 def _logs(facts: Facts) -> Iterator[Finding]:
     # Steps, handlers and jobs are retried, and have findings of their own if that does not help.
     covered = {"coterie.workflows", "coterie.topics", "coterie.coordination"}
@@ -302,7 +313,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies),
-    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _logs),
+    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _indexes, _logs),
 )
 
 

@@ -25,6 +25,7 @@ from ..workflows.history import Filter, find_runs
 from .cluster import TIMEOUT_S, ask_all, members_of
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .facts import NodeFacts
+from .indexes import indexes
 from .logs import errors
 from .registry import query
 from .splits import splits
@@ -72,6 +73,7 @@ async def gather(runtime: Runtime) -> Facts:
         _nodes(runtime, facts),
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
+        read("indexes", _indexes(runtime, facts)),
         read("splits", _splits(runtime, facts)),
         read("transactions", _transactions(runtime, facts)),
         *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
@@ -108,6 +110,10 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
 async def _transactions(runtime: Runtime, facts: Facts) -> None:
     if (coordinator := runtime.bindings.get(GlobalTransactions)) is not None:
         facts.transactions = await coordinator.records()
+
+
+async def _indexes(runtime: Runtime, facts: Facts) -> None:
+    facts.indexes = await indexes(runtime)
 
 
 async def _splits(runtime: Runtime, facts: Facts) -> None:

@@ -84,10 +84,12 @@ async def drop_index(runtime: Runtime, name: str, index: str) -> None:
         raise InvalidArgument(
             f"the index {path} is still declared", hint="remove it from the program, and upgrade every node"
         )
-    if await store.get(key := catalog.prefix + path) is None:
+    key, prefix = catalog.prefix + path, f"{catalog.derived(name)}{index}/"
+    is_id = "." in index and path.count("/") == 1
+    if not is_id or not (await store.get(key) or (await store.scan(prefix, limit=1)).entries):
         raise NotFound(f"there is no index {path}", hint="`coterie map indexes` shows the ids")
     # Each commit also resets the backfill, in case a program that declares the index starts meanwhile.
-    prefix, size = f"{catalog.derived(name)}{index}/", store.guarantees.max_commit_keys - 1
+    size = store.guarantees.max_commit_keys - 1
     after, more = "", True
     while more:
         page = await store.scan(prefix, after=after, limit=size)

@@ -85,9 +85,17 @@ async def scan_map(
     title="Change {name}[{key!r}]?",
     consequence="All nodes see the new value at once. The old value is not kept.",
     done="Saved as version {result}.",
+    ttl_s="--ttl",
 )
 async def put_entry(
-    runtime: Runtime, name: str, key: str, value: str, *, expect: int | None = None, tenant: str | None = None
+    runtime: Runtime,
+    name: str,
+    key: str,
+    value: str,
+    *,
+    expect: int | None = None,
+    ttl_s: float | None = None,
+    tenant: str | None = None,
 ) -> int:
     """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
     found = find_map(runtime, name)
@@ -96,7 +104,7 @@ async def put_entry(
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error.message}") from error
     with for_tenant(tenant):
-        version = await found.put(key, new, expect=expect)
+        version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
         await _tell_actors(runtime, name, key)
     return version
 

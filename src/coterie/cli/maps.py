@@ -8,9 +8,11 @@ from typing import Any
 
 import click
 
+from ..admin.indexes import drop_index, indexes, reindex
 from ..admin.maps import delete_entry, find_map, maps, put_entry, scan_map
 from ..errors import NotFound
 from ..runtime import Runtime
+from ..state.counters import StrongCounter
 from .options import (
     Command,
     Group,
@@ -61,6 +63,10 @@ def list_(target: str, json_: bool, **options: Any) -> None:
 def get(target: str, name: str, key: str, json_: bool, **options: Any) -> None:
     """Print the value of KEY in the map NAME; exit with 1 if it is absent."""
     app, config, _ = load(target, options)
+    if (counter := app.declared(StrongCounter).get(name)) is not None:
+        total = with_runtime(app, config, lambda _: counter.get(key))
+        print_json({"key": key, "value": total} if json_ else total)
+        return
     item = with_runtime(
         app, config, lambda runtime: find_map(runtime, name).get_item(key), empty=lambda item: item is None
     )
@@ -86,16 +92,26 @@ def get(target: str, name: str, key: str, json_: bool, **options: Any) -> None:
 @click.option(
     "--expect", type=click.IntRange(0), help="Write only if the entry is at this version; 0: absent."
 )
+@click.option("--ttl", type=float, metavar="SECONDS", help="Delete the entry after this time.")
 @tenant
 @engine_options
 @as_json
 def put(
-    target: str, name: str, key: str, value: str, expect: int | None, json_: bool, **options: Any
+    target: str,
+    name: str,
+    key: str,
+    value: str,
+    expect: int | None,
+    ttl: float | None,
+    json_: bool,
+    **options: Any,
 ) -> None:
     """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version."""
     app, config, _ = load(target, options)
     text = read_json(value, "VALUE", """text takes quotes of its own: '"like this"'""")
-    version = with_runtime(app, config, lambda runtime: put_entry(runtime, name, key, text, expect=expect))
+    version = with_runtime(
+        app, config, lambda runtime: put_entry(runtime, name, key, text, expect=expect, ttl_s=ttl)
+    )
     print_json({"key": key, "version": version} if json_ else version)
 
 
@@ -151,3 +167,48 @@ def scan(target: str, name: str, prefix: str, limit: int | None, json_: bool, **
     with_runtime(app, config, read, empty=lambda last: not last)
     if not json_:
         print_table(("key", "value", "version"), rows)
+
+
+@command.command("indexes", cls=Command, epilog=epilog("coterie map indexes examples/shop.py"))
+@target
+@engine_options
+@as_json
+def indexes_(target: str, json_: bool, **options: Any) -> None:
+    """List the secondary indexes, and whether they are ready."""
+    app, config, _ = load(target, options)
+    found = with_runtime(app, config, indexes)
+    if json_:
+        print_json({"indexes": found})
+    else:
+        rows = [(each.map, each.id, each.state, str(each.pending)) for each in found]
+        print_table(("map", "index", "state", "pending"), rows)
+
+
+@command.command("reindex", cls=Command, epilog=epilog("coterie map reindex club.py users email"))
+@target
+@click.argument("name")
+@click.argument("index")
+@engine_options
+@as_json
+def reindex_(target: str, name: str, index: str, json_: bool, **options: Any) -> None:
+    """Build INDEX of the map NAME again, and wait until it is ready."""
+    app, config, _ = load(target, options)
+    with_runtime(app, config, lambda runtime: reindex(runtime, name, index))
+    if json_:
+        print_json({"index": index, "ready": True})
+
+
+@command.command(
+    "drop-index", cls=Command, epilog=epilog("coterie map drop-index club.py users email.5f0c2a91")
+)
+@target
+@click.argument("name")
+@click.argument("index")
+@engine_options
+@as_json
+def drop_index_(target: str, name: str, index: str, json_: bool, **options: Any) -> None:
+    """Delete an obsolete INDEX of the map NAME. `coterie map indexes` shows its id."""
+    app, config, _ = load(target, options)
+    with_runtime(app, config, lambda runtime: drop_index(runtime, name, index))
+    if json_:
+        print_json({"index": index, "absent": True})

@@ -22,7 +22,7 @@ from .catalog import Catalog, unapplied
 from .deadlines import deadline_of
 from .maps import StrongMap
 from .transactions import Transaction, Write
-from .writes import in_batches, maintain, read_many
+from .writes import concurrently, in_batches, maintain, read_many
 
 __all__ = ["ClusterClock", "Expiry"]
 
@@ -131,6 +131,14 @@ class Expiry:
                 return None
         raise Conflict(f"an entry of {self._mapping!r} keeps expiring", hint="use a longer ttl_s")
 
+    async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Apply `unexpired` to many entries, and return those that remain."""
+        self.start_sweeping()
+        now = await self._now_ms()
+        due = [each for each in entries if 0 < deadline_of(each) <= now]
+        left = dict(zip((each.key for each in due), await concurrently(self.unexpired, due), strict=True))
+        return [found for each in entries if (found := left.get(each.key, each)) is not None]
+
     async def _delete(self, entries: list[Entry], timers: list[Entry]) -> None:
         """Delete entries with their timers and index records, and obsolete `timers`, if none has changed."""
         txn = Transaction(self._store)
@@ -173,7 +181,7 @@ class Expiry:
 
     async def _fire(self, timers: Sequence[Entry]) -> None:
         expired, obsolete = list[Entry](), list[Entry]()
-        entries = await read_many(self._store.get, [self._parse(timer)[0] for timer in timers])
+        entries = await read_many(self._store, [self._parse(timer)[0] for timer in timers])
         for timer, entry in zip(timers, entries, strict=True):
             if entry is not None and deadline_of(entry) == self._parse(timer)[1]:
                 expired.append(entry)

@@ -23,7 +23,7 @@ import msgspec
 from ..background import backoff_s
 from ..codec import record_decoder
 from ..codec.encryption import MissingKey
-from ..errors import AlreadyExists, Conflict, CorruptData, NotRunning, Outcome, Unavailable
+from ..errors import AlreadyExists, Conflict, CorruptData, NotRunning, Outcome, TooLarge, Unavailable
 from ..membership import Member
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from ..runtime.reading import pages, read_all
@@ -40,6 +40,8 @@ __all__ = ["Backfill", "IndexRecords", "read_backfill"]
 _PAGE = 500
 _MAX_SCANNED = 10_000
 _MAX_SECRETS = 10_000
+_MAX_REMOVED = 48
+"""Terms per write. Lookups remove the others, so that deleting an entry always fits a commit."""
 _UNIQUE_WAIT_S = 5.0
 _POLL_S = 1.0
 _log = logging.getLogger("coterie.state")
@@ -95,7 +97,14 @@ class IndexRecords:
         return self._below(kind, scope).replace("|", "%7C")
 
     def _record(self, stored: str, token: str) -> str:
-        return f"{self._area('terms/', self._scope(stored))}{token}/|{stored.removeprefix(self._entries)}"
+        key = stored.removeprefix(self._entries)
+        record = f"{self._area('terms/', self._scope(stored))}{token}/|{key}"
+        if (excess := len(record.encode(errors="replace")) - self._store.guarantees.max_key_bytes) > 0:
+            raise TooLarge(
+                f"the key {key!r:.80} is {excess} bytes too long for {self._index!r}",
+                hint="store the entry under a shorter key",
+            )
+        return record
 
     def _entry_key(self, record: Entry) -> str:
         return self._entries + record.key.partition("|")[2]
@@ -137,17 +146,17 @@ class IndexRecords:
         before, after, scope = set[str](), self._written_terms(txn, stored), self._scope(stored)
         with suppress(MissingKey):
             before = self._inspect(former)[1]
-        for term in sorted(before ^ after):
+        for term in sorted(after - before):
             token = await self.token(scope, term)
-            guard = self._area("unique/", scope) + token
-            if term in after:
-                txn._puts[self._record(stored, token)] = b""
-                if self._index.unique:
-                    await unapplied(self._claim(txn, stored, term, token, guard))
-            else:
+            txn._puts[self._record(stored, token)] = b""
+            if self._index.unique:
+                await unapplied(self._claim(txn, stored, term, token))
+        for term in sorted(before - after)[: _MAX_REMOVED // len(self._mapping.indexes)]:
+            token = await self.token(scope, term)
+            with suppress(TooLarge):  # Then the record cannot exist.
                 txn._deletes.add(self._record(stored, token))
-                if self._index.unique and guard not in txn._puts:
-                    txn._deletes.add(guard)
+            if self._index.unique and (guard := self._area("unique/", scope) + token) not in txn._puts:
+                txn._deletes.add(guard)
 
     def _written_terms(self, txn: Transaction, stored: str) -> set[str]:
         if stored not in txn._puts:
@@ -155,11 +164,12 @@ class IndexRecords:
         written = self._mapping.opened(Entry(stored, txn._puts[stored], ABSENT))
         return self._index.terms_of(self._mapping.codec.decode(written))
 
-    async def _claim(self, txn: Transaction, stored: str, term: str, token: str, guard: str) -> None:
+    async def _claim(self, txn: Transaction, stored: str, term: str, token: str) -> None:
         """Raise `AlreadyExists` if another entry has `term`; make the commit fail if one gets it first."""
         if not self._filled:
             await self.wait(lambda state: state.filled, _UNIQUE_WAIT_S)
         scope = self._scope(stored)
+        guard = self._area("unique/", scope) + token
         claimed, _ = await asyncio.gather(txn._read(guard), self.catch_up(scope))
         txn._reads.setdefault(guard, claimed)
         records = await read_all(self._store, f"{self._area('terms/', scope)}{token}/")
@@ -209,7 +219,7 @@ class IndexRecords:
 
         async for page in pages(self._store, self._below("pending/|", scope)):
             if keys := list(map(self._entry_key, page)):
-                await unapplied(self._add(filter(None, await read_many(self._store.get, keys))))
+                await unapplied(self._add(filter(None, await read_many(self._store, keys))))
                 await in_batches(self._mapping, zip(keys, page, strict=True), 16, clear)
 
     # Reading
@@ -226,12 +236,12 @@ class IndexRecords:
         area = self._area("terms/", scope)
         common = commonprefix((first, last))  # noqa: RUF071 - these are not paths
         after, size, more = first and area + first, min(limit or _PAGE, _PAGE), True
-        get = self._mapping._binding().store.get  # Observers and traces see these reads.
+        observed = self._mapping._binding().store  # Observers and traces see these reads.
         while more:
             page = await self._store.scan(area + common, after=after, limit=size)
             records = [each for each in page.entries if each.key < area + last]
             more, size = page.more and len(records) == len(page.entries), min(2 * size, _PAGE)
-            entries = await read_many(get, list(map(self._entry_key, records)))
+            entries = await read_many(observed, list(map(self._entry_key, records)))
             for record, stored in zip(records, entries, strict=True):
                 after, entry = record.key, await self._mapping.unexpired(stored)
                 value, terms = self._inspect(entry)

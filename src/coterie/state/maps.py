@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import aclosing
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
@@ -411,10 +411,12 @@ class StrongMap(MapValues[V]):
         catalog: Catalog = current().bindings[Catalog]
         return await catalog.expiry(self).unexpired(entry)
 
-    async def all_unexpired(self, entries: Iterable[Entry]) -> list[Entry]:
+    async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
         """Apply `unexpired` to a page of entries, and return those that remain."""
-        found = [await self.unexpired(each) if deadline_of(each) else each for each in entries]
-        return [each for each in found if each is not None]
+        if not any(map(deadline_of, entries)):
+            return list(entries)
+        catalog: Catalog = current().bindings[Catalog]
+        return await catalog.expiry(self).all_unexpired(entries)
 
     def locate(self, key: str, action: Literal["read", "write"] = "read") -> tuple[MapBinding, str]:
         """Return where the running node keeps this map, and the key in the store that stands for `key`.

@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 
 from ..context import current
 from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge
-from ..ports.store import Entry, version_of
+from ..ports.guarantees import Scope
+from ..ports.store import Entry, Store, version_of
 from ..runtime import Attempts, Step, current_step
 from .catalog import Catalog, unapplied
 from .deadlines import deadline_of, with_deadline
@@ -21,7 +22,17 @@ from .fencing import Fencing
 from .maps import StrongMap
 from .transactions import Transaction, Write
 
-__all__ = ["get_many", "in_batches", "maintain", "put_many", "read_many", "transact", "update", "write"]
+__all__ = [
+    "concurrently",
+    "get_many",
+    "in_batches",
+    "maintain",
+    "put_many",
+    "read_many",
+    "transact",
+    "update",
+    "write",
+]
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -33,7 +44,7 @@ async def maintain(txn: Transaction, catalog: Catalog) -> None:
     """Add the deadlines, timers and index records of a transaction's writes to it."""
     needed = [key for key, each in txn._maintained.items() if each.mapping.indexes or each.ttl_s]
     unread = [key for key in needed if key not in txn._reads]
-    formers = txn._reads | dict(zip(unread, await read_many(txn._read, unread), strict=True))
+    formers = txn._reads | dict(zip(unread, await read_many(txn._store, unread, txn._read), strict=True))
     for stored, (mapping, ttl_s, keep_ttl) in txn._maintained.items():
         former, key = formers.get(stored), stored.split("/", 3)[3]
         before = deadline_of(former)
@@ -127,20 +138,20 @@ async def get_many(mapping: StrongMap[V], keys: Iterable[str], *, atomic: bool) 
     """Implement `StrongMap.get_many`."""
     if isinstance(keys, str | bytes):
         raise InvalidArgument(f"get_many takes a list of keys, not {keys!r:.60}", hint="use get for one key")
-    located = {key: mapping.locate(key)[1] for key in keys}
-    stored, entries = list(located.values()), list[Entry | None]()
+    located = {mapping.locate(key)[1]: key for key in keys}
+    stored, entries = list(located), list[Entry | None]()
 
     async def body(txn: Transaction) -> None:
         for key in stored:
             txn._check(mapping, mapping._binding(), key)
-        entries[:] = await read_many(partial(txn._entry, mapping), stored)
+        entries[:] = await read_many(txn._store, stored, partial(txn._entry, mapping))
 
     if atomic:
         await _in_one_commit(transact(mapping, None, None, body))
     else:
-        found = await read_many(mapping._binding().store.get, stored)
-        entries = [await mapping.unexpired(each) if deadline_of(each) else each for each in found]
-    return {key: mapping.decode(each) for key, each in zip(located, entries, strict=True) if each is not None}
+        found = await read_many(mapping._binding().store, stored)
+        entries += await mapping.all_unexpired([each for each in found if each is not None])
+    return {located[each.key]: mapping.decode(each) for each in entries if each is not None}
 
 
 async def put_many(
@@ -185,10 +196,18 @@ async def _in_one_commit(committing: Awaitable[object]) -> None:
         raise
 
 
-async def read_many(read: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> list[T]:
-    """Read keys concurrently, so that the engine can answer many in one request."""
-    if len(keys) == 1:
-        return [await unapplied(read(keys[0]))]
+async def read_many(
+    store: Store, keys: Sequence[str], read: Callable[[str], Awaitable[Entry | None]] | None = None
+) -> list[Entry | None]:
+    """Read keys with `read`, by default `store.get`. A server answers concurrent reads in one request."""
+    read = read or store.get
+    if len(keys) > 1 and store.guarantees.scope is Scope.NETWORK:
+        return await concurrently(read, keys)
+    return [await unapplied(read(key)) for key in keys]  # A task would cost more than the read.
+
+
+async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> list[T]:
+    """Return `read(key)` for each key, with a bounded number under way."""
     found: list[T] = []
     for start in range(0, len(keys), _READS_AT_ONCE):
         found += await unapplied(asyncio.gather(*map(read, keys[start : start + _READS_AT_ONCE])))

@@ -335,3 +335,15 @@ async def test_a_node_keeps_a_bounded_number_of_sequence_blocks(monkeypatch: pyt
             with as_tenant(tenant):
                 given.append(await tickets.next())
     assert given == [1, 1, 2, 1, 3, 101]
+
+
+@virtual
+async def test_an_entry_with_more_terms_than_a_commit_holds_can_still_expire() -> None:
+    async with Cluster(app, nodes=1) as cluster:
+        for count in (100, 200):
+            await users.put("a", User(None, 0, tuple(map(str, range(count)))), ttl_s=1)
+        await asyncio.sleep(3)
+        assert await stored(cluster, "map/") == await keys(by_tag.range()) == []
+        assert await stored(cluster, "derived/") == []
+        with pytest.raises(TooLarge, match="too long for the index"):
+            await users.put("k" * 990, User(None))

@@ -63,6 +63,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
 
 COMMANDS = (
     "run", "up", "call", "status", "config", "policies", "jobs pause", "jobs backfill", "check",
+    "map indexes", "map reindex", "map drop-index",
     "map get", "map put", "map delete", "map scan", "data export", "data import", "data compare",
 )  # fmt: skip
 

@@ -25,6 +25,9 @@ TAKES = {
     "map get": CLUSTER,
     "map put": CLUSTER,
     "map delete": CLUSTER,
+    "map indexes": CLUSTER,
+    "map reindex": CLUSTER,
+    "map drop-index": CLUSTER,
     "map scan": CLUSTER,
 }
 

@@ -1,0 +1,52 @@
+"""Terms sort as their values do, and a fingerprint follows what a function uses."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta, timezone
+from operator import attrgetter
+from typing import Any
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coterie.state.terms import encode, fingerprint
+
+KINDS = (
+    st.text("a/.0\0é\U0001f600", max_size=3),
+    st.binary(max_size=2),
+    st.integers() | st.decimals(allow_nan=False),
+    st.floats(allow_nan=False) | st.integers(-9, 9),
+    st.dates(),
+    st.datetimes(),
+    st.uuids(),
+    st.tuples(st.lists(st.integers(-20, 20), max_size=2).map(tuple), st.text("ab", max_size=2)),
+)
+
+
+@settings(deadline=None)
+@given(st.tuples(*(st.tuples(kind, kind) for kind in KINDS)))
+def test_keys_sort_as_their_terms(pairs: Any) -> None:
+    for a, b in pairs:
+        assert (encode(a) + "/" < encode(b) + "/", encode(a) == encode(b)) == (a < b, a == b)
+
+
+def test_a_moment_is_one_term_in_every_time_zone() -> None:
+    noon = datetime(2030, 1, 1, 12, tzinfo=UTC)
+    assert encode(noon) == encode(noon.astimezone(timezone(timedelta(hours=5))))
+
+
+def test_fingerprints() -> None:
+    assert fingerprint(lambda a: a.email) == fingerprint(lambda b: b.email)
+    functions = (
+        lambda v: v.a,
+        lambda v: v.a.lower(),
+        lambda v: (v.a, v.b),
+        lambda v: (v.b, v.a),
+        lambda v: v.a[:2],
+        lambda v: v.a[:3],
+        attrgetter("a"),
+        attrgetter("b"),
+        len,
+        str.lower,
+    )
+    assert len(set(map(fingerprint, functions))) == len(functions)
