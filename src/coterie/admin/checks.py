@@ -148,7 +148,7 @@ CHECKS: Mapping[str, Check] = {
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
     ),
     "obsolete_index": Check(
-        "warning", "state", "coterie map drop-index TARGET -- {name} {0}",
+        "warning", "state", "coterie map drop-index TARGET {0}",
         "No running node declares it, but it takes space and slows down writes to the map.",
     ),
     "logs_dropped": Check(

@@ -292,7 +292,7 @@ def _indexes(facts: Facts) -> Iterator[Finding]:
     for each in facts.indexes:
         summary = f"The index {each.id} of the map {each.map} is {each.state}"
         if each.state == "obsolete":
-            yield finding("obsolete_index", summary, each.id, name=each.map)
+            yield finding("obsolete_index", summary, f"{each.map}/{each.id}")
         elif each.state != "ready" and facts.members:
             yield finding("index_not_ready", summary, each.map)
 

@@ -72,14 +72,14 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
 
 @action(
     "map drop-index",
-    title="Drop the index {index} of {name}?",
+    title="Drop the index {path}?",
     consequence="The entries of the map stay. A program that declares the index has to build it again.",
     done="Dropped.",
 )
-async def drop_index(runtime: Runtime, name: str, index: str) -> None:
-    """Delete the records of an obsolete index, by its id. Run it again if it was interrupted."""
+async def drop_index(runtime: Runtime, path: str) -> None:
+    """Delete the records of an obsolete index, named as `map/id`. Run it again if it was interrupted."""
     catalog: Catalog = runtime.bindings[Catalog]
-    store, path = catalog.store, f"{name}/{index}"
+    store, (name, _, index) = catalog.store, path.partition("/")
     if path in _declared(catalog):
         raise InvalidArgument(
             f"the index {path} is still declared", hint="remove it from the program, and upgrade every node"
@@ -87,7 +87,9 @@ async def drop_index(runtime: Runtime, name: str, index: str) -> None:
     key, prefix = catalog.prefix + path, f"{catalog.derived(name)}{index}/"
     is_id = "." in index and path.count("/") == 1
     if not is_id or not (await store.get(key) or (await store.scan(prefix, limit=1)).entries):
-        raise NotFound(f"there is no index {path}", hint="`coterie map indexes` shows the ids")
+        raise NotFound(
+            f"there is no index {path}", hint="name it as MAP/ID; `coterie map indexes` shows both"
+        )
     # Each commit also resets the backfill, in case a program that declares the index starts meanwhile.
     size = store.guarantees.max_commit_keys - 1
     after, more = "", True

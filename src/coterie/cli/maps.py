@@ -199,16 +199,15 @@ def reindex_(target: str, name: str, index: str, json_: bool, **options: Any) ->
 
 
 @command.command(
-    "drop-index", cls=Command, epilog=epilog("coterie map drop-index club.py users email.5f0c2a91")
+    "drop-index", cls=Command, epilog=epilog("coterie map drop-index club.py users/email.5f0c2a91")
 )
 @target
-@click.argument("name")
-@click.argument("index")
+@click.argument("path", metavar="MAP/ID")
 @engine_options
 @as_json
-def drop_index_(target: str, name: str, index: str, json_: bool, **options: Any) -> None:
-    """Delete an obsolete INDEX of the map NAME. `coterie map indexes` shows its id."""
+def drop_index_(target: str, path: str, json_: bool, **options: Any) -> None:
+    """Delete an obsolete index. `coterie map indexes` shows its map and its id."""
     app, config, _ = load(target, options)
-    with_runtime(app, config, lambda runtime: drop_index(runtime, name, index))
+    with_runtime(app, config, lambda runtime: drop_index(runtime, path))
     if json_:
-        print_json({"index": index, "absent": True})
+        print_json({"index": path, "absent": True})

@@ -10,14 +10,16 @@ import math
 from collections import OrderedDict
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from ..context import current
 from ..errors import InvalidConfiguration
 from ..ports.store import Batch, Entry, version_of
 from ..runtime.reading import follow
 from .catalog import Catalog
-from .maps import StrongMap
+
+if TYPE_CHECKING:
+    from .maps import StrongMap
 
 __all__ = ["MapCache"]
 

@@ -21,12 +21,13 @@ from ..membership import Event, MembershipBlock
 from ..ports.store import Check, Commit, Put, Store
 from ..runtime import Attempts, Runtime
 from ..runtime.reading import read_all
+from .fencing import unapplied
 
 if TYPE_CHECKING:
     from .expiry import Expiry
     from .maps import StrongMap
 
-__all__ = ["Catalog", "unapplied"]
+__all__ = ["Catalog"]
 
 T = TypeVar("T")
 
@@ -157,12 +158,3 @@ class Catalog:
         self._closed = True
         await self._background.stop()
         await cancel_and_wait(tuple(self._shared.values()))
-
-
-async def unapplied(read: Awaitable[T]) -> T:
-    """Return the result of something that changes none of the program's data, even if it fails."""
-    try:
-        return await read
-    except Unavailable as error:
-        error.outcome = Outcome.NOT_APPLIED
-        raise

@@ -12,17 +12,20 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from statistics import median_high, median_low
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..errors import Conflict, CoterieError
 from ..membership import Member
 from ..ports.store import Commit, Entry, Put
 from ..runtime import Attempts, ask
-from .catalog import Catalog, unapplied
 from .deadlines import deadline_of
-from .maps import StrongMap
+from .fencing import unapplied
+from .maintenance import concurrently, in_batches, maintain, read_many
 from .transactions import Transaction, Write
-from .writes import concurrently, in_batches, maintain, read_many
+
+if TYPE_CHECKING:
+    from .catalog import Catalog
+    from .maps import StrongMap
 
 __all__ = ["ClusterClock", "Expiry"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Protocol, TypeAlias
+from collections.abc import Awaitable, Iterable
+from typing import Protocol, TypeAlias, TypeVar
 
 import msgspec
 
@@ -12,7 +12,9 @@ from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..ports.store import ABSENT, Check, Commit, Fence, Store, version_of
 from ..runtime import current_step
 
-__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "commit_step"]
+__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "commit_step", "unapplied"]
+
+T = TypeVar("T")
 
 
 class HeldLease(Protocol):
@@ -112,4 +114,13 @@ async def _commit(store: Store, commit: Commit, fence: Fencing | None) -> int:
                     f"the lease with the token {check.version} is over: the writer no longer holds it",
                     hint="take the lock again, read again, and decide again",
                 ) from error
+        raise
+
+
+async def unapplied(read: Awaitable[T]) -> T:
+    """Return the result of something that changes none of the program's data, even if it fails."""
+    try:
+        return await read
+    except Unavailable as error:
+        error.outcome = Outcome.NOT_APPLIED
         raise

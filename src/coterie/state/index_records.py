@@ -27,10 +27,11 @@ from ..errors import AlreadyExists, Conflict, CorruptData, NotRunning, Outcome, 
 from ..membership import Member
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from ..runtime.reading import pages, read_all
-from .catalog import Catalog, unapplied
+from .catalog import Catalog
+from .fencing import unapplied
+from .maintenance import in_batches, read_many
 from .terms import shortened
 from .transactions import Transaction
-from .writes import in_batches, read_many
 
 if TYPE_CHECKING:
     from .indexes import Index
@@ -113,7 +114,8 @@ class IndexRecords:
         """Return what stands for a term in keys. For an encrypted map it is a keyed hash (a blind index)."""
         if self._mapping.encrypt is None:
             return shortened(term)
-        secret = self._secrets.get(scope) or await unapplied(self._secret(scope))
+        if (secret := self._secrets.get(scope)) is None:
+            secret = await unapplied(self._secret(scope))
         return hmac.digest(secret, f"{self._index.id}/{term}".encode(), "sha256")[:16].hex()
 
     async def _secret(self, scope: str) -> bytes:

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from ..context import current
 from ..errors import InvalidArgument, InvalidConfiguration, Unsupported
@@ -14,7 +14,10 @@ from ..runtime.declarations import checked_name
 from . import terms
 from .catalog import Catalog
 from .index_records import IndexRecords
-from .maps import Item, StrongMap
+from .values import Item
+
+if TYPE_CHECKING:
+    from .maps import StrongMap
 
 __all__ = ["Index"]
 

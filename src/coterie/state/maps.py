@@ -21,7 +21,7 @@ from ..runtime.tenancy import tenant_prefix
 from .catalog import Catalog
 from .deadlines import MARKER, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, commit_step
-from .values import MapValues
+from .values import Item, MapValues
 
 if TYPE_CHECKING:
     from .caches import MapCache
@@ -34,14 +34,6 @@ D = TypeVar("D")
 K = TypeVar("K")
 
 _PAGE = 500
-
-
-class Item(msgspec.Struct, Generic[V], frozen=True):
-    """An entry of a map; `version` is what `put(expect=...)` takes."""
-
-    key: str
-    value: V
-    version: int
 
 
 class MapChange(msgspec.Struct, Generic[V], frozen=True):
@@ -371,8 +363,12 @@ class StrongMap(MapValues[V]):
 
         return MapCache(self, max_staleness_s, max_entries, max_bytes, watch=watch)
 
-    async def _is_indexed(self) -> bool:
+    def _catalog(self) -> Catalog:
         catalog: Catalog = current().bindings[Catalog]
+        return catalog
+
+    async def _is_indexed(self) -> bool:
+        catalog = self._catalog()
         await catalog.load()
         return self in catalog.indexed
 
@@ -408,15 +404,13 @@ class StrongMap(MapValues[V]):
         """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
         if not deadline_of(entry):
             return entry
-        catalog: Catalog = current().bindings[Catalog]
-        return await catalog.expiry(self).unexpired(entry)
+        return await self._catalog().expiry(self).unexpired(entry)
 
     async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
         """Apply `unexpired` to a page of entries, and return those that remain."""
         if not any(map(deadline_of, entries)):
             return list(entries)
-        catalog: Catalog = current().bindings[Catalog]
-        return await catalog.expiry(self).all_unexpired(entries)
+        return await self._catalog().expiry(self).all_unexpired(entries)
 
     def locate(self, key: str, action: Literal["read", "write"] = "read") -> tuple[MapBinding, str]:
         """Return where the running node keeps this map, and the key in the store that stands for `key`.

@@ -40,15 +40,15 @@ from ..runtime import (
     Step,
     current_step,
 )
-from .catalog import Catalog, unapplied
 from .deadlines import check_ttl, deadline_of
-from .fencing import Fencing, all_of, commit_fenced
-from .maps import Item, MapBinding, StrongMap
+from .fencing import Fencing, all_of, commit_fenced, unapplied
 from .split import apart
 from .two_phase import Coordinator, Database, Decision
+from .values import Item
 
 if TYPE_CHECKING:
     from .counters import StrongCounter
+    from .maps import MapBinding, StrongMap
 
 __all__ = ["Transaction", "TransactionBinding", "Transactional"]
 
@@ -327,13 +327,13 @@ class Transaction:
         for chore in self._chores:
             await chore()
         if self._maintained:
-            catalog: Catalog = current().bindings[Catalog]
+            catalog = next(iter(self._maintained.values())).mapping._catalog()
             await catalog.load()
             if any(
                 each.ttl_s or each.keep_ttl or each.mapping in catalog.indexed
                 for each in self._maintained.values()
             ):
-                from .writes import maintain
+                from .maintenance import maintain
 
                 await maintain(self, catalog)
 

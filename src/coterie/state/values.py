@@ -6,6 +6,8 @@ import logging
 from collections.abc import Iterable, Iterator
 from typing import Generic, TypeVar
 
+import msgspec
+
 from ..codec import UNENCODABLE, Codec, UnknownFields, codec_for
 from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
 from ..context import current
@@ -14,11 +16,19 @@ from ..ports.store import Entry
 from ..runtime.tenancy import Budgets, tenant_of
 from .deadlines import MARKER, without_deadline
 
-__all__ = ["MapValues"]
+__all__ = ["Item", "MapValues"]
 
 V = TypeVar("V")
 
 _log = logging.getLogger("coterie.state")
+
+
+class Item(msgspec.Struct, Generic[V], frozen=True):
+    """An entry of a map; `version` is what `put(expect=...)` takes."""
+
+    key: str
+    value: V
+    version: int
 
 
 class MapValues(Generic[V]):

@@ -320,12 +320,12 @@ async def rolling_upgrade(u: Universe) -> None:
     async with u.caller(changed):
         assert await changed.find(0) == ["before", "during", "later"]
         with pytest.raises(InvalidArgument, match="still declared"):
-            await drop_index(runtime(), "seats", new.index.id)
+            await drop_index(runtime(), new.index.path)
         u.world.kill("new")
         await changed.index.wait_ready()
         found = diagnose(Facts(0, [], {}, indexes=await indexes(runtime())))
-        assert f"coterie map drop-index TARGET seats {new.index.id}" in [each.command for each in found]
-        await drop_index(runtime(), "seats", new.index.id)
+        assert f"coterie map drop-index TARGET {new.index.path}" in [each.command for each in found]
+        await drop_index(runtime(), new.index.path)
         assert not [key for key in await u.keys("") if new.index.id in key]
 
 

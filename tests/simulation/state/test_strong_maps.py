@@ -347,3 +347,22 @@ async def test_an_entry_with_more_terms_than_a_commit_holds_can_still_expire() -
         assert await stored(cluster, "derived/") == []
         with pytest.raises(TooLarge, match="too long for the index"):
             await users.put("k" * 990, User(None))
+
+
+@virtual
+async def test_a_new_version_of_a_view_keeps_the_index_of_its_map() -> None:
+    def program(version: int) -> tuple[App, Any, Any]:
+        club = App("club")
+        scores, events = club.map("scores", int), club.topic("events", int, key=str)
+        club.view(events, into=scores, initial=0, fold=lambda _, n: 1000 * version + n, version=version)
+        return club, events, scores.index("score", lambda score: score)
+
+    club, events, _ = program(1)
+    async with Cluster(club, nodes=1) as cluster:
+        await events.publish_many(range(80))
+        await asyncio.sleep(30)
+        cluster.app, _, by_score = program(2)
+        await cluster.add()
+        await cluster.kill(0)
+        await asyncio.sleep(60)
+        assert [item.value async for item in by_score.range()] == list(range(2000, 2080))

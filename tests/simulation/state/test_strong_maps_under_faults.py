@@ -26,7 +26,7 @@ from coterie import (
     Unavailable,
 )
 from coterie.security.rekey import _Rekeying
-from coterie.state import index_records, writes
+from coterie.state import index_records, maintenance, writes
 from coterie.state.caches import _Contents
 from coterie.state.catalog import Catalog
 from coterie.state.counters import StrongCounter
@@ -80,9 +80,9 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     ("scenario", "function", "old", "new"),
     [
-        (indexes_in_a_storm, writes.maintain, "txn._reads[stored] = former", "pass"),
+        (indexes_in_a_storm, maintenance.maintain, "txn._reads[stored] = former", "pass"),
         (indexes_in_a_storm, IndexRecords._claim, "txn._reads.setdefault(guard, claimed)", "pass"),
-        (old_writers_in_a_storm, writes.maintain, "catalog.undeclared", "{}"),
+        (old_writers_in_a_storm, maintenance.maintain, "catalog.undeclared", "{}"),
         (old_writers_in_a_storm, IndexRecords.catch_up, ", checks)", ")"),
         (expiry_in_a_storm, Expiry._delete, "txn._checks()", "()"),
         (expiry_in_a_storm, Expiry._fire, "deadline_of(entry) ==", ""),

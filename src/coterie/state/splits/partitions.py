@@ -28,7 +28,7 @@ from ...errors import Conflict, CorruptData, CoterieError, Outcome, TooLarge, Un
 from ...ports.store import Check, Commit, Entry, Put, Store, validate_commit, version_of
 from ...runtime import read_all
 from ...runtime.versions import rebased
-from ..catalog import unapplied
+from ..fencing import unapplied
 from .records import MAIN, Guard, Intent, Placement, encode, read_guard, written
 from .routing import Routing
 

@@ -23,6 +23,7 @@ from ...errors import TooLarge
 from ...membership import MembershipBlock
 from ...runtime import Runtime
 from ...state import StrongMap, Transaction, Transactional
+from ...state.maintenance import in_batches
 from ..groups import Unit
 from ..keys import RELAY, Keys
 from ..progress import read_cursor
@@ -147,7 +148,10 @@ class Coordinator:
         if view.into is not None:
             for table, prefix in ((view.into, ""), (self._tables.cells, view.own())):
                 async for keys in _batches(table, prefix, view.batch):
-                    await copy(keys)
+                    # Index records also need room in the commit.
+                    await in_batches(
+                        view.into, ((view.into.locate(key)[1], key) for key in keys), view.batch, copy
+                    )
 
     async def _delete_versions(self, oldest: int) -> None:
         @Transactional
