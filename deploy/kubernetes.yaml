@@ -40,6 +40,7 @@ spec:
             - name: COTERIE_ADVERTISE
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
+            - {name: COTERIE_DATA, value: /var/lib/shop}
             - {name: COTERIE_ENGINE_FILE, value: /etc/shop/engine}
             - {name: COTERIE_CLUSTER_KEY_FILE, value: /etc/shop/cluster-key}
             - {name: COTERIE_HTTP_TOKEN_FILE, value: /etc/shop/http-token}
@@ -65,12 +66,20 @@ spec:
               drop: [ALL]
           volumeMounts:
             - {name: secrets, mountPath: /etc/shop, readOnly: true}
+            - {name: data, mountPath: /var/lib/shop}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: secrets
           secret: {secretName: shop, defaultMode: 0440}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
+  # Eventual and causal maps live here. An app without them needs no volume.
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 1Gi}
 ---
 apiVersion: v1
 kind: Service

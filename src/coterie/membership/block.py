@@ -54,9 +54,12 @@ class MembershipBlock(Block):
         runtime.control.answer("time", runtime.ports.clock.time)
 
     async def open(self) -> None:
-        await self.membership.start()
+        await self.runtime.with_engine(self.membership.start)
 
     async def prepare(self) -> None:
+        await self.runtime.with_engine(self._check_name)
+
+    async def _check_name(self) -> None:
         """Refuse to start while another node of this name lives."""
         for member in self.members:
             if member.name == self.runtime.config.name and member.address:
@@ -82,29 +85,28 @@ class MembershipBlock(Block):
 
     async def run(self) -> None:
         runtime = self.runtime
-        await self.membership.join(
-            Member(
-                id=runtime.id,
-                name=runtime.name,
-                address=runtime.address,
-                http=runtime.http_address,
-                services=runtime.services,
-                workflows=runtime.workflows,
-                subscriptions=runtime.subscriptions,
-                schemas=tuple(runtime.schemas.items()),
-                indexes=runtime.indexes,
-                state=MemberState.SERVING,
-                started=runtime.ports.clock.time(),
-                version=__version__,
-                pid=os.getpid(),
-                host=socket.gethostname(),
-                machine=_machine(),
-                zone=runtime.config.zone,
-                weight=runtime.config.weight,
-                identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
-                principals=True,
-            )
+        me = self.membership.me = Member(
+            id=runtime.id,
+            name=runtime.name,
+            address=runtime.address,
+            http=runtime.http_address,
+            services=runtime.services,
+            workflows=runtime.workflows,
+            subscriptions=runtime.subscriptions,
+            schemas=tuple(runtime.schemas.items()),
+            indexes=runtime.indexes,
+            state=MemberState.SERVING,
+            started=runtime.ports.clock.time(),
+            version=__version__,
+            pid=os.getpid(),
+            host=socket.gethostname(),
+            machine=_machine(),
+            zone=runtime.config.zone,
+            weight=runtime.config.weight,
+            identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
+            principals=True,
         )
+        await runtime.with_engine(lambda: self.membership.join(me))
         self._background.run("checking this node's address", self._reachability.check)
 
     @property
@@ -130,6 +132,10 @@ class MembershipBlock(Block):
         await self._background.stop()
 
     def not_ready(self) -> Iterable[str]:
+        # Eventual and causal maps work without the Store, so their nodes must keep getting traffic.
+        return () if "replication" in self.runtime.app.features and self.membership.me else self._problems()
+
+    def _problems(self) -> Iterable[str]:
         if not self.membership.joined:
             yield "the node is not in the cluster: it has not renewed its lease in time"
         elif not self.membership.fresh:
@@ -141,7 +147,10 @@ class MembershipBlock(Block):
         yield counter("coterie_member_leases_lost_total", "How often the node's membership expired.", lost)
 
     def status(self) -> Mapping[str, Any]:
-        return {"members": len(self.membership.view.members)}
+        status: dict[str, Any] = {"members": len(self.membership.view.members)}
+        if (problem := "".join(self._problems())) and not any(self.not_ready()):
+            status["warning"] = problem
+        return status
 
     def _on_event(self, event: Event) -> None:
         _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or "a caller")

@@ -4,7 +4,7 @@ from ..admin.facts import NodeFacts, NodeStatus
 from ..runtime import NodeConfig, Ports
 from ..runtime.config import resolve
 from .connection import Connection, connect
-from .engines import check_guarantees, open_engine, open_ports
+from .engines import check_guarantees, open_engine
 from .mount import MountedNode, asgi
 from .node import Node
 
@@ -20,6 +20,5 @@ __all__ = [
     "check_guarantees",
     "connect",
     "open_engine",
-    "open_ports",
     "resolve",
 ]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -30,7 +30,7 @@ from ..ports import (
 )
 from ..ports.external import ExternalTopic
 from ..ports.queue import Queue
-from ..runtime import Block, Declarations, NodeConfig, Ports
+from ..runtime import Block, Declarations, NodeConfig
 from ..state import Database
 from ..state.split import tables_prefix
 from ..topics.topic import Topic
@@ -49,7 +49,7 @@ __all__ = [
     "open_databases",
     "open_engine",
     "open_engines",
-    "open_ports",
+    "open_served",
     "open_wire",
 ]
 
@@ -107,14 +107,13 @@ async def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Creden
     return await opener(config.wire, entropy=entropy)
 
 
-async def open_ports(
-    app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy, wire: Wire
-) -> Ports:
-    """Open what `config` names, to be closed with `stack`."""
+async def open_served(
+    app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
+) -> Opened:
+    """Do what `open_engines` does, but let imported data keep its versions and offsets."""
     opened = await open_engines(app, config, stack, clock=clock, entropy=entropy)
     store = await serve_moved(opened.store, app)
-    log = await serve_moved_log(opened.log, store, app)
-    return Ports(clock=clock, entropy=entropy, store=store, log=log, wire=wire, engines=opened.engines)
+    return Opened(store, await serve_moved_log(opened.log, store, app), opened.engines)
 
 
 class Opened(NamedTuple):
@@ -122,7 +121,7 @@ class Opened(NamedTuple):
 
     store: Store
     log: Log | None
-    engines: tuple[Engine, ...]
+    engines: Sequence[Engine]
 
 
 async def open_engines(

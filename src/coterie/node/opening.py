@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import msgspec
 
+from ..ports import Clock, Entropy
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from .blocks import blocks_of
 from .engines import (
+    Opened,
     check_guarantees,
     has_splits,
     open_credentials,
     open_databases,
-    open_ports,
+    open_served,
     open_topics,
     open_wire,
 )
@@ -44,16 +47,9 @@ async def open_runtime(
     """
     async with AsyncExitStack() as stack:
         split = "splits" in app.features or bool(config.split_urls)
-        if ports is None:
-            from ..engines.system import SystemClock, SystemEntropy
-
-            clock, entropy = SystemClock(), SystemEntropy()
-            credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
-            wire = await open_wire(config, entropy=entropy, credentials=credentials)
-            stack.push_async_callback(wire.close)
-            ports = await open_ports(app.name, config, stack, clock=clock, entropy=entropy, wire=wire)
-            ports = msgspec.structs.replace(ports, credentials=credentials)
-            split = split or await has_splits(app.name, ports.store)
+        given = ports is not None
+        ports = await _open_ports(app, config, ports, stack, node=node)
+        split = split or (not given and await has_splits(app.name, ports.store))
         if split:
             from .splits import SplitBlock, with_splits
 
@@ -98,6 +94,35 @@ async def open_runtime(
         stack.push_async_callback(runtime.close)
         await runtime.open()
         yield runtime
+
+
+async def _open_ports(
+    app: Declarations, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
+) -> Ports:
+    if given is None:
+        from ..engines.system import SystemClock, SystemEntropy
+
+        clock: Clock = SystemClock()
+        entropy: Entropy = SystemEntropy()
+        credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
+        wire = await open_wire(config, entropy=entropy, credentials=credentials)
+        stack.push_async_callback(wire.close)
+        build = partial(Ports, clock=clock, entropy=entropy, wire=wire, credentials=credentials)
+    else:
+        clock, entropy, build = given.clock, given.entropy, partial(msgspec.structs.replace, given)
+
+    async def connect(stack: AsyncExitStack) -> Opened:
+        if given is not None:
+            return Opened(given.store, given.log, given.engines)
+        return await open_served(app.name, config, stack, clock=clock, entropy=entropy)
+
+    if not node or "replication" not in app.features:
+        return given or build(**(await connect(stack))._asdict())
+    from .offline import OfflineStart
+
+    start = OfflineStart(app, config, entropy, connect)
+    stack.push_async_callback(start.close)
+    return build(**(await start.open())._asdict(), connected=None if start.opened else start.connected)
 
 
 def _tls_blocks(ports: Ports) -> tuple[type[Block], ...]:

@@ -131,8 +131,8 @@ class Access:
 
         def blindly(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             delta, entries = mutate(entries, dot)
-            if delta is None:  # Probably a removal, which would be lost without notice.
-                raise unreachable
+            if delta is None or all(content is None for _, _, content in delta.changes):
+                raise unreachable  # A removal takes only what it sees, so it would be lost without notice.
             return delta, entries
 
         # Hinted hand-off: this node's own copy of the partition keeps the change until the owners have it.

@@ -19,6 +19,7 @@ from ..errors import Conflict, CoterieError, InvalidConfiguration, NotFound, Out
 from ..membership import Member, MembershipBlock
 from ..repeats import Repeats
 from ..runtime import Block, Runtime
+from ..runtime.tenancy import tenant_prefix
 from .access import Access
 from .causal import CausalAccess
 from .directories import Orphans, open_storage
@@ -273,6 +274,15 @@ class ReplicationBlock(Block):
         await self._save_roster()
         if self.sync is None and not await self._meet(self._contacts()):
             raise Unavailable(f"no node confirmed that {name} is forgotten", hint="try again")
+
+    async def stored_bytes(self, tenant: str) -> int:
+        """Return the size of one copy of a tenant's keys and values."""
+        access, total = Access(self), 0
+        for name, each in self.maps.items():
+            if each.per_tenant:
+                async for key, entries in access.scan(each, f"{name}/{tenant_prefix(each, tenant)}"):
+                    total += len(key) + len(entries.encode())
+        return total
 
     def _behind(self) -> bool:
         """Return whether a peer that answers has changes that this node has lacked since it started."""

@@ -22,7 +22,7 @@ from ..errors import (
     Unavailable,
     outcome_of,
 )
-from ..runtime.tenancy import tenant_prefix
+from ..runtime.tenancy import Budgets, tenant_of, tenant_prefix
 from ..state.maps import Item, MapChange
 from .roster import IN_CAUSAL_LOG, PARTITIONS, logs_of
 
@@ -128,6 +128,12 @@ class MergedMap(Generic[M]):
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
             delta, entries = mutate(entries, dot)
+            if delta is not None and self.per_tenant and (budgets := call.bindings.get(Budgets)):
+                added = sum(
+                    len(path) + len(content) for path, _, content in delta.changes if content is not None
+                )
+                if added and mutate is not delete:
+                    budgets.charge(tenant_of(stored.partition("/")[2]), len(stored) + added)
             changed = delta is not None
             return delta, entries
 

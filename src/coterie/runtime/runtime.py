@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from ..background import Background
 from ..context import Call
-from ..errors import CoterieError
+from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
 from ..telemetry import Family
 from .block import Block
@@ -41,7 +43,9 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     store: Store
     log: Log | None
     wire: Wire
-    engines: tuple[Engine, ...]
+    engines: Sequence[Engine]
+    connected: asyncio.Event | None = None
+    """Only if the node has started without its engine: is set once the engine is open."""
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
     shards: Mapping[str, Store] = {}
@@ -107,6 +111,8 @@ class Runtime:
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.channels.close)
+        self._deferred: list[Callable[[], Awaitable[object]]] = []
+        self._background = Background(ports.entropy.random)
         self.on_datagram: Callable[[bytes, str], None] = _drop
         """Takes what other nodes send without being asked."""
         self.blocks: tuple[Block, ...] = ()
@@ -135,9 +141,31 @@ class Runtime:
         """Enter the cluster, and begin what the node does by itself."""
         for block in self.blocks:
             await block.run()
+        if self.ports.connected is not None:
+            self._background.run("joining the cluster", partial(self._catch_up, self.ports.connected))
+
+    async def with_engine(self, step: Callable[[], Awaitable[object]]) -> None:
+        """Do a step of the start that needs the engine; later, if the node has started without it.
+
+        Deferred steps keep their order. One that fails is repeated.
+        """
+        if self.ports.connected is None:
+            await step()
+        else:
+            self._deferred.append(step)
+
+    async def _catch_up(self, connected: asyncio.Event) -> None:
+        await connected.wait()
+        try:
+            while self._deferred:
+                await self._deferred[0]()
+                del self._deferred[0]
+        except (AlreadyExists, InvalidConfiguration) as error:
+            self.fail(error)
 
     async def retire(self, timeout_s: float) -> None:
         """Let every block stop taking new work, for at most `timeout_s`."""
+        await self._background.stop()
         await asyncio.gather(*(_within(timeout_s, block.retire()) for block in self.blocks))
 
     async def drain(self, timeout_s: float) -> None:
@@ -155,6 +183,7 @@ class Runtime:
 
     async def close(self) -> None:
         """Stop all blocks, the last one first. Idempotent."""
+        await self._background.stop()
         await self._stack.aclose()
 
     async def crash(self) -> None:

@@ -67,7 +67,7 @@ class ExportBlock(Block):
         if self.runtime.node and "warning" in self.status():
             _log.warning("%s. If its team should not have that, run `coterie ca init`", _NOT_ISOLATED)
         for route in self._routes:
-            await route.open()
+            await self.runtime.with_engine(route.open)
 
     async def close(self) -> None:
         for route in self._routes:

@@ -137,6 +137,10 @@ class TenantBlock(Block):
                     prefix = f"{runtime.bindings[declared].prefix}{quoted(tenant)}/"
                     async for page in pages(runtime.ports.store, prefix):
                         stored += sum(len(entry.key) + len(entry.value) for entry in page)
+            if "replication" in runtime.app.features:
+                from ..replication.block import ReplicationBlock
+
+                stored += await runtime.block(ReplicationBlock).stored_bytes(tenant)
         usage.stored, usage.written, usage.measured_at = stored, usage.written - written, self._time()
         # A tenant that is full and keeps trying must not keep the engine busy with scans.
         await asyncio.sleep(min(_STALE_S, max(PAUSE_S, 10 * (usage.measured_at - began))))

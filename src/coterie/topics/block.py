@@ -163,11 +163,11 @@ class TopicBlock(Block):
     async def prepare(self) -> None:
         # Before the node joins: one that cannot start must not be given partitions.
         for publisher in self._publishers.values():
-            await publisher.create()
+            await self.runtime.with_engine(publisher.create)
 
     async def run(self) -> None:
         if self._groups is not None:
-            await self._groups.start()
+            await self.runtime.with_engine(self._groups.start)
             for each, group in self._native.items():
                 self._background.run(f"the broker's group {each.name}", partial(group.run, self._groups))
             outboxes = {topic.name: publisher.outbox for topic, publisher in self._publishers.items()}

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 __all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_node"]
 
 WIRE_PORT = 7400
+DATA = "/simulated"
+"""Not the default: hosts can read real files, and must not find the replicas of real nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +102,7 @@ async def run_node(
         name=name,
         listen=f"{name}:{WIRE_PORT}",
         http=http,
+        data=DATA,
         lease_s=lease_s,
         cluster_key=_CLUSTER_KEY,
         tracing="off",
