@@ -29,7 +29,6 @@ Source: TypeAlias = LocalReplica | RemoteReplica
 
 QUORUM_S = 5.0
 _REPAIR_S = 1.0
-_MAX_FORWARDED = 128
 
 
 class Access:
@@ -41,7 +40,6 @@ class Access:
         self._roster = block.roster
         self._messenger = block.messenger
         self._remotes: dict[str, RemoteReplica] = {}
-        self._forwarding = asyncio.Semaphore(_MAX_FORWARDED)
 
     def now(self) -> float:
         """Return the time for a write, in seconds since 1970."""
@@ -113,18 +111,15 @@ class Access:
     async def _write(self, name: str, key: str, mutate: Mutator, quorum: int) -> State:
         await self._block.refresh()
         local, problems = self._block.local, list[Unavailable]()
-        async with self._forwarding:
-            for source, strict in self._attempts(name):
-                if local is not None and quorum == 1 and self._is_down(source):
-                    continue  # A hint is better than a timeout.
-                try:
-                    return await source.write(
-                        name, key, mutate, quorum=quorum, wait_s=_quorum_s(), strict=strict
-                    )
-                except Unavailable as error:
-                    if error.outcome is not Outcome.NOT_APPLIED:
-                        raise
-                    problems.append(error)
+        for source, strict in self._attempts(name):
+            if local is not None and quorum == 1 and self._is_down(source):
+                continue  # A hint is better than a timeout.
+            try:
+                return await source.write(name, key, mutate, quorum=quorum, wait_s=_quorum_s(), strict=strict)
+            except Unavailable as error:
+                if error.outcome is not Outcome.NOT_APPLIED:
+                    raise
+                problems.append(error)
         unreachable = _too_few(f"no replica of {key!r} answered", problems)
         if local is None or quorum > 1:
             raise unreachable

@@ -75,6 +75,7 @@ class ReplicationBlock(Block):
         self._time = asyncio.get_running_loop().time
         self._seed = runtime.name
         self._refreshed_at = self._started_at = float("-inf")
+        self._members: dict[str, Member] = {}  # At the last refresh.
         self._refreshing = asyncio.Lock()
         self._missing_since: dict[str, float] = {}
         self._repeats = Repeats()
@@ -238,12 +239,13 @@ class ReplicationBlock(Block):
 
     async def refresh(self) -> None:
         """On a mere caller, ask the nodes for the roster unless it is recent."""
-        if self.sync is None and self._time() > self._refreshed_at + _REFRESH_S:
+        members = self._membership.view.members
+        if self.sync is None and (self._time() > self._refreshed_at + _REFRESH_S or members != self._members):
             asked = self._time()
             async with self._refreshing:
                 if self._refreshed_at < asked:
                     await self._meet(self._contacts())
-                    self._refreshed_at = self._time()
+                    self._refreshed_at, self._members = self._time(), dict(members)
                     self.messenger.channels.retain(each.address for each in self._contacts())
 
     def is_down(self, record: Replica) -> bool:
@@ -278,6 +280,8 @@ class ReplicationBlock(Block):
     async def stored_bytes(self, tenant: str) -> int:
         """Return the size of one copy of a tenant's keys and values."""
         access, total = Access(self), 0
+        if self.storage is not None:
+            await self.storage.flush()
         for name, each in self.maps.items():
             if each.per_tenant:
                 async for key, entries in access.scan(each, f"{name}/{tenant_prefix(each, tenant)}"):

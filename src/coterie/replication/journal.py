@@ -44,7 +44,7 @@ class Journal:
         """Why the last write failed; empty if it succeeded."""
         self.commits: int = 0
         self._roll_back = roll_back
-        self._generation = self._end = self._checkpoint_bytes = 0
+        self._first = self._generation = self._end = self._checkpoint_bytes = 0
         self._descriptor = -1
         self._torn = self._closed = False
         self._pending: list[tuple[Record, Callable[[], None], asyncio.Future[None]]] = []
@@ -64,9 +64,17 @@ class Journal:
         """Whether the journal has outgrown the last checkpoint."""
         return self._end > max(MIN_CHECKPOINT_BYTES, self._checkpoint_bytes)
 
+    @property
+    def vanished(self) -> bool:
+        """Whether somebody has deleted a file that the next start needs."""
+        needed = [self._path(each, "journal") for each in range(self._first, self._generation + 1)]
+        return not all(
+            map(Path.exists, [*needed, self._path(self._first, "checkpoint")] if self._first else needed)
+        )
+
     def read(self) -> Iterator[Record]:
         """Yield all records, without changing a file. It blocks. Raises `CorruptData` and `OSError`."""
-        first = self._generation = max(self._generations("checkpoint"), default=0)
+        first = self._first = self._generation = max(self._generations("checkpoint"), default=0)
         journals = self._generations("journal")
         if first:
             yield from self._read(self._path(first, "checkpoint"), last=False)
@@ -188,6 +196,7 @@ class Journal:
                 await asyncio.to_thread(os.fsync, file.fileno())
                 self._checkpoint_bytes = file.tell()
             draft.replace(self._path(self._generation, "checkpoint"))
+            self._first = self._generation
         finally:
             draft.unlink(missing_ok=True)
         await self._in_thread(self._delete_older)

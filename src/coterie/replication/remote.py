@@ -28,6 +28,7 @@ Rows: TypeAlias = list[tuple[str, bytes]]
 
 LOAN_S = 2.0
 _SHUN_S = 5.0
+_MAX_BORROWING = 64
 
 
 class RemoteReplica:
@@ -39,6 +40,7 @@ class RemoteReplica:
         self._messenger = messenger
         self._time = asyncio.get_running_loop().time
         self._failed_at = float("-inf")
+        self._borrowing = asyncio.Semaphore(_MAX_BORROWING)  # A longer queue for one key could time out.
 
     @property
     def failing(self) -> bool:
@@ -68,7 +70,13 @@ class RemoteReplica:
     async def write(
         self, name: str, key: str, mutate: Mutator, *, quorum: int, wait_s: float, strict: bool
     ) -> State:
-        loan, dot, lent, now = await self._ask("borrow", (name, key, strict), tuple[int, Dot, bytes, float])
+        queued = self._time()
+        async with self._borrowing:
+            if self._failed_at > queued:
+                raise Unavailable(f"{self.name} does not answer", outcome=Outcome.NOT_APPLIED)
+            loan, dot, lent, now = await self._ask(
+                "borrow", (name, key, strict), tuple[int, Dot, bytes, float]
+            )
         self._messenger.clock.follow(now)
         try:
             delta, entries = mutate(Entries.decode(lent), dot)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import itertools
+import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -18,6 +19,8 @@ from .journal import Journal, Record, sync_directory
 from .log import ReplicaLog
 
 __all__ = ["Storage", "family_of", "is_in_use"]
+
+_log = logging.getLogger("coterie.replication")
 
 MAX_HISTORY_BYTES = 64 * 1024 * 1024
 _META = "="
@@ -74,11 +77,7 @@ class Storage:
     async def open(self) -> None:
         """Lock the directory and load it. Raises `AlreadyExists`, `CorruptData` or `InvalidConfiguration`."""
         try:
-            self.directory.mkdir(0o700, parents=True, exist_ok=True)
-            self._lock = _lock(self.directory)
-            keep_from_children(self._lock)
-            for parent in self.directory.parents[:2]:
-                sync_directory(parent)
+            await self._claim()
             await self.load()
             self.journal.open()
         except BlockingIOError:
@@ -91,6 +90,18 @@ class Storage:
                 f"eventual and causal maps cannot be kept in {self.directory}: {error.strerror or error}",
                 hint="set --data to a writable directory that outlives the process",
             ) from error
+
+    async def _claim(self) -> None:
+        self._unlock()
+        self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        try:
+            self._lock = _lock(self.directory)
+        except BlockingIOError:  # Perhaps a neighbour is only checking whether it is in use.
+            await asyncio.sleep(0.05)
+            self._lock = _lock(self.directory)
+        keep_from_children(self._lock)
+        for parent in self.directory.parents[:2]:
+            sync_directory(parent)
 
     async def load(self) -> None:
         """Read the directory without changing it. Raises `CorruptData` and `OSError`."""
@@ -138,14 +149,18 @@ class Storage:
         return any((keys := self.families[family]) and keys.current() != id_ for family, id_ in self._key_ids)
 
     async def maintain(self) -> None:
-        """Keep memory and files within their bounds. Call it every second or so."""
-        self.limit_history()
+        """Keep the files complete and within their bounds. Call it every second or so."""
+        if self.journal.vanished:
+            _log.error("files in %s were deleted: writing them again from memory", self.directory)
+            await self._claim()
+            await self.checkpoint()
         if self.journal.problem:  # Find out whether the disk works again.
-            await self._barrier()
+            await self.flush()
         if self.journal.checkpoint_due or self.needs_old_keys:
             await self.checkpoint()
 
-    async def _barrier(self) -> None:
+    async def flush(self) -> None:
+        """Return once all that was appended is durable."""
         await self.journal.append((_META, b""), lambda: None)
 
     async def checkpoint(self) -> None:
@@ -153,7 +168,7 @@ class Storage:
         async with self.bulk:
             current = {(family, keys.current()) for family, keys in self.families.items() if keys}
             replaced = self._key_ids - current
-            await self._barrier()  # The last record of a cancelled join must not part from its rows.
+            await self.flush()  # The last record of a cancelled join must not part from its rows.
             try:
                 await self.journal.checkpoint(self._capture)
             except OSError as error:
@@ -187,6 +202,9 @@ class Storage:
     async def close(self) -> None:
         """Finish the writes that are under way, and unlock the directory. Idempotent."""
         await self.journal.close()
+        self._unlock()
+
+    def _unlock(self) -> None:
         if self._lock >= 0:
             return_to_children(self._lock)
             os.close(self._lock)

@@ -204,6 +204,7 @@ class Synchronizer:
             self.serves(name)
             if log.history.size:
                 log.truncate(self.stable(name))
+        self._storage.limit_history()
 
     def vectors(self, log: str) -> dict[str, VersionVector | None]:
         """Return the vector of every other node that holds a log or may hold it; None if it is unknown."""

@@ -105,8 +105,9 @@ class Transfers:
         try:
             await log.join(incoming.table, incoming.seen)
             self._messenger.counters.state_joins += 1
-        except CoterieError as error:  # The peer will send it again.
+        except CoterieError as error:  # The peer will send it again, after a pause.
             _log.warning("a state of %s was not merged: %s", log.name, error)
+            await asyncio.sleep(_IDLE_S)
         finally:
             self._incoming.pop(log.name, None)
 

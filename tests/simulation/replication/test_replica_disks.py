@@ -90,6 +90,16 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers(site: Site) 
 
 
 @simulated
+async def test_files_that_are_deleted_under_a_running_node_are_written_again(site: Site) -> None:
+    await site.start("a")
+    await site.on("a", add("ann", "apple"))
+    site.world.host("a").disk.files.clear()
+    await asyncio.sleep(2)
+    await site.start("a")
+    assert await site.contents("a") == {"ann": {"apple"}}
+
+
+@simulated
 async def test_a_damaged_replica_does_not_start_and_is_rebuilt(site: Site) -> None:
     await site.start("ab")
     await site.on("a", add("ann", "apple"))

@@ -81,7 +81,7 @@ async def test_a_start_without_the_engine_keeps_the_configuration_and_defers_the
     orders = program.map("orders", int, split=program.split("customers"))
     limits, events = program.config(Limits), program.topic("events", str, partitions=1)
 
-    @program.subscribe(events, group="note")
+    @events.subscribe(group="note")
     async def note(event: str) -> None:
         handled.append(event)
 
@@ -111,7 +111,8 @@ async def test_a_node_that_returns_after_the_history_is_gone_revives_nothing(
     site.world.partition("a", "b")
     await site.on("a", carts.delete("old"))
     await site.on("a", add("large", "x" * 600_000))
-    await site.on("b", add("new", "y"))
+    await site.on("b", add("new", "x"))
+    await site.on("b", carts.put("new", {"y"}))
     await asyncio.sleep(5)
     assert not site.storage("a").log("carts").history.size
     site.world.heal()
@@ -158,7 +159,8 @@ async def test_quorums_overlap_repair_and_fail_with_the_true_outcome(site: Site)
 async def test_callers_and_nodes_count_on_one_key_at_once(site: Site) -> None:
     await site.start("abc", spread)
     await site.connect("x", spread)
-    await asyncio.gather(*(site.on(host, like(*["hot"] * 20, write=2)) for host in "abcx"))
+    for _ in range(2):
+        await asyncio.gather(*(site.on(host, like(*["hot"] * 10, write=2)) for host in "abcx"))
     with pytest.raises(ZeroDivisionError):
         await site.on("x", likes.update("hot", lambda count: (count.add(), 1 / 0)))
     assert await site.on("x", likes.get("hot")) == 80

@@ -93,7 +93,7 @@ async def test_no_storm_loses_or_repeats_an_increment(
             certain[key] += 1
 
     await site.start("abcd", spread)
-    async with site.world.storm(30, hosts="abcd", use_swarm=False):
+    async with site.world.storm(30, hosts=list("abcd"), use_swarm=False):
         for host, key in zip("abcd" * 100, itertools.cycle(KEYS[:7])):
             if site.up(host):
                 site.on(host, attempt(key))
