@@ -1,0 +1,50 @@
+"""Split maps keep their promises while partitions move: under faults, and with a crash at every commit."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from split_scenarios import MUTANTS
+
+from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+
+pytestmark = pytest.mark.slow("src/coterie/state")
+
+
+def universes(name: str, count: int, mutant: str = "") -> Any:
+    path = Path(__file__).with_name("split_scenarios.py")
+    target = Target(f"{path}:scenario", (name, mutant), tuple(sys.path))
+    return closing(explore_pinned(target, [Request(seed=seed) for seed in range(1, count + 1)], jobs=1))
+
+
+def value(result: Any) -> Any:
+    assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
+    return result.value
+
+
+@pytest.mark.parametrize(("name", "count"), [("storm", 15), ("race", 4)])
+def test_moves_lose_nothing_and_show_nothing_stale(
+    name: str, count: int, pytestconfig: pytest.Config
+) -> None:
+    count = pytestconfig.getoption("--universes") or count
+    with universes(name, count) as results:
+        assert sum(map(value, results)) > 10 * count, "too few partitions have moved"
+
+
+@pytest.mark.parametrize("name", ["mover killed", "mover paused", "writer killed", "writer paused"])
+def test_a_process_may_stop_at_every_commit(name: str) -> None:
+    with universes(name, 100) as results:
+        last = next(result for result in results if result.seed > value(result))
+    assert last.value >= (20 if "mover" in name else 3)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_missing_safeguard_is_found(mutant: str) -> None:
+    with universes(MUTANTS[mutant][0], 40, mutant) as results:
+        failed = next((result for result in results if result.verdict is not Verdict.OK), None)
+    assert failed is not None
+    assert "AssertionError" in failed.message + failed.detail, failed.detail
