@@ -95,10 +95,8 @@ async def _problem(split: Partitions, table: Table, database: str) -> str:
             for seen in await split.guards(database, range(len(table.placements))):
                 if seen.place.database == database:
                     await split.verify(seen)
-            store = await routing.store(database)
-            if database not in table.needed and (
-                name := await routing.map_with_data(store, table.sharding.maps)
-            ):
+            unused = database == MAIN and MAIN not in table.needed
+            if unused and (name := await routing.map_with_data(routing.main, table.sharding.maps)):
                 return f"it has entries of {name!r} from a program that did not know the split"
     except CoterieError as error:
         return str(error)

@@ -208,9 +208,12 @@ class Shop:
                 "shipped"
             ]
             assert watched == {name: final[name] for name in ("counts", "newest")}, "a watch missed a change"
-            pages = [
-                await each.memory.store.scan("shop/map/", limit=10_000) for each in self.engines.values()
+            used = {"main", *(table.urls[each][-1] for each in table.owners if each != "main")}
+            stores = [
+                self.engines[name].memory.store
+                for name in sorted(used if self.world.storms else self.engines)
             ]
+            pages = [await store.scan("shop/map/", limit=10_000) for store in stores]
             assert sum(len(page.entries) for page in pages) == sum(map(len, final.values())), (
                 "copies are left"
             )
@@ -303,7 +306,28 @@ async def interrupted(world: World, victim: str, fault: str) -> int:
     return commits
 
 
+async def lost_target(world: World) -> int:
+    """A new database dies in the middle of a copy. The operator drops it, and later adds it again."""
+    shop = Shop(world, pause_s=0.2)
+    await shop.start()
+    await shop.operator(URLS[2])
+    target = shop.engines["c"].memory.store
+    await world.start("operator", shop.operator, "")
+    while not (await target.scan("shop/map/newest/")).entries:
+        await asyncio.sleep(0.0001)
+    world.crash("c")
+    await world.start("client", shop.client)
+    await shop.operator(URLS[2])
+    await asyncio.sleep(30)
+    async with shop.opened() as runtime:
+        assert len(find_split(runtime, "customers").routing.table.needed) == 2, "the move is stuck"
+    world.restart("c")
+    await shop.operator("")
+    return await shop.judge()
+
+
 MUTANTS = {
+    "old copies come back": ("lost_target", Mover._transfer, "range(len(owners))", "()"),
     "commits ignore the guard": ("race", Partitions._guarded, ", seen.unchanged)", ",)"),
     "reads ignore the guard": ("race", Partitions.read, "== seen.unchanged.version", ">= 0"),
     "reads ignore intents": ("writer killed", Partitions.read, "seen.will_write(prefix)", "False"),
@@ -331,6 +355,6 @@ def scenario(name: str, mutant: str) -> Any:
             mutate(*MUTANTS[mutant][1:])
         if " " in name:
             return await interrupted(world, *name.split())
-        return await {"storm": storm, "race": race}[name](world)
+        return await {"storm": storm, "race": race, "lost_target": lost_target}[name](world)
 
     return run

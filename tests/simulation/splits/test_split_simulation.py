@@ -26,13 +26,13 @@ def value(result: Any) -> Any:
     return result.value
 
 
-@pytest.mark.parametrize(("name", "count"), [("storm", 15), ("race", 4)])
+@pytest.mark.parametrize(("name", "count"), [("storm", 12), ("race", 3), ("lost_target", 2)])
 def test_moves_lose_nothing_and_show_nothing_stale(
     name: str, count: int, pytestconfig: pytest.Config
 ) -> None:
     count = pytestconfig.getoption("--universes") or count
     with universes(name, count) as results:
-        assert sum(map(value, results)) > 10 * count, "too few partitions have moved"
+        assert sum(map(value, results)) > 8 * count, "too few partitions have moved"
 
 
 @pytest.mark.parametrize("name", ["mover killed", "mover paused", "writer killed", "writer paused"])

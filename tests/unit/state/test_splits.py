@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import (
+    AlreadyExists,
     App,
     Conflict,
     EncryptionKeys,
@@ -59,7 +60,7 @@ async def content(orders: Any) -> dict[str, int]:
 async def move(runtime: Runtime, drained: str = "", name: str = "customers") -> list[int]:
     """Drain a database or rebalance, and return how many partitions the databases have afterwards."""
     await (drain_database(runtime, name, drained) if drained else rebalance_split(runtime, name))
-    while not await runtime.block(SplitBlock).move(find_split(runtime, name)):  # noqa: ASYNC110
+    while not await runtime.block(SplitBlock).move(find_split(runtime, name)):
         await asyncio.sleep(0.01)
     [summary] = await splits(runtime)
     return sorted(each.partitions for each in summary.databases)
@@ -308,6 +309,41 @@ async def test_tenants_encryption_and_watches_survive_a_move() -> None:
                     assert change.value == 7
         with as_tenant("other"):
             assert await content(orders) == {}
+
+
+async def test_batches_indexes_expiry_and_caches_survive_a_move() -> None:
+    app, orders = shop()
+    by_number, cache = orders.index("number", lambda n: n, unique=True), orders.cache(max_staleness_s=3600)
+    async with Cluster(app, nodes=1, store=TWO) as cluster:
+        runtime = cluster.nodes[0].runtime
+        with pytest.raises(SplitApart):
+            await orders.put_many(DATA, atomic=True)
+        await orders.put_many(DATA, atomic=False)
+        await orders.put_many({f"brief{n}": 100 + n for n in range(8)}, ttl_s=0.3, atomic=False)
+        assert [await cache.get(key) for key in DATA] == list(DATA.values())
+        await move(runtime, "memory://a")
+        assert await orders.get_many(DATA, atomic=False) == DATA
+        with pytest.raises(AlreadyExists):
+            await orders.put("another/1", 7)
+        await orders.put("c07/1", 70)
+        while await cache.get("c07/1") != 70 or (await runtime.ports.store.scan("shop/map/orders/b")).entries:
+            await asyncio.sleep(0.05)
+        assert [item.key async for item in by_number.range(39)] == ["c39/1", "c07/1"]
+
+
+@pytest.mark.parametrize("name", ["customers", "hits"])
+async def test_a_counter_is_exact_while_it_moves(name: str) -> None:
+    app = App("shop")
+    hits = app.counter("hits", split=app.split(name, until="/") if name == "customers" else None)
+
+    async def count() -> None:
+        for number in range(1, 70):
+            await hits.add("ada")
+            assert await hits.get("ada") == number
+            await asyncio.sleep(0)
+
+    async with Cluster(app, nodes=1, store=f"{name}=memory://a") as cluster:
+        await asyncio.gather(count(), move(cluster.nodes[0].runtime, "memory://a", name))
 
 
 async def test_a_two_phase_commit_has_a_size_limit() -> None:

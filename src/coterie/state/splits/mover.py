@@ -24,7 +24,7 @@ from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put, Store
 from ...runtime.reading import pages
 from .partitions import Partitions, Seen, Waiting
 from .reading import together
-from .records import Guard, Move, Placement, Table, encode, read_changed
+from .records import MAIN, Guard, Move, Placement, Table, encode, read_changed
 
 __all__ = ["Mover", "carry_out_plan"]
 
@@ -85,9 +85,19 @@ class Mover:
         while (move := (await self._routing.refresh()).next_move()) is not None:
             if self._routing.table.move is None:
                 await self._transfer(move)
-            await together(self._reconcile(database, move) for database in (move.source, move.target))
-            await together(self._clean(database, move) for database in (move.source, move.target))
+            try:
+                await self._tidy(move.partitions, move.source, move.target)
+            except Unavailable:
+                table = self._routing.table
+                if move.target in {MAIN, *table.owners, *table.plan}:
+                    raise
+                await self._tidy(move.partitions, move.source)  # The operator has given up on the target.
             await self._record(None)
+
+    async def _tidy(self, partitions: Sequence[int], *databases: str) -> None:
+        """Make databases agree with the routing table. Nothing is deleted until all their guards do."""
+        await together(self._reconcile(database, partitions) for database in databases)
+        await together(self._clean(database, partitions) for database in databases)
 
     async def _record(self, move: Move | None) -> None:
         await self._routing.update(lambda table: replace(table, move=move), self._holds)
@@ -96,6 +106,10 @@ class Mover:
         source, target = await self._claim(move.source), await self._claim(move.target)
         await self._check_nodes()
         await self._record(move)
+        if move.target not in {MAIN, *(owners := self._routing.table.owners)}:
+            await self._tidy(
+                range(len(owners)), move.target
+            )  # A move that was given up may have left copies.
         await self._mark(move.source, move.partitions, lambda seen: replace(seen.guard, state="copying"))
         await self._mark(move.target, move.partitions, lambda seen: Guard("incoming", seen.place.epoch))
         floor, copied = await target.commit(Commit()), 0
@@ -146,14 +160,13 @@ class Mover:
 
         return sum(await together(map(copy, move.partitions)))
 
-    async def _reconcile(self, database: str, move: Move) -> None:
-        """Make the guards of one database agree with the routing table."""
+    async def _reconcile(self, database: str, partitions: Sequence[int]) -> None:
         await self._claim(database)
-        await self._mark(database, move.partitions, lambda seen: _settled(database, seen))
+        await self._mark(database, partitions, lambda seen: _settled(database, seen))
 
-    async def _clean(self, database: str, move: Move) -> None:
+    async def _clean(self, database: str, partitions: Sequence[int]) -> None:
         store, owners = await self._routing.store(database), self._routing.table.owners
-        async for entries in self._entries(store, {n for n in move.partitions if owners[n] != database}):
+        async for entries in self._entries(store, {n for n in partitions if owners[n] != database}):
             await self._write(store, [(entry.key, None) for entry in entries])
         async for notes in pages(store, self._routing.keys.changes):
             await self._write(store, [(note.key, None) for note in notes])

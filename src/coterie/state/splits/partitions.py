@@ -78,16 +78,21 @@ class Waiting:
 
     async def pause(self) -> None:
         """Wait before the next attempt."""
+        pause_s = min(0.05, 0.002 + self.check() / 10) * self._routing.entropy.random()
+        self.check(pause_s)
+        await asyncio.sleep(pause_s)
+
+    def check(self, more_s: float = 0.0) -> float:
+        """Return the seconds since the first check, or raise if there is no time for `more_s`."""
         now, call = asyncio.get_running_loop().time(), CURRENT.get(None)
         self._began = min(self._began, now)
-        pause_s = min(0.05, 0.002 + (now - self._began) / 10) * self._routing.entropy.random()
-        if now + pause_s > min(self._began + WAIT_S, (call and call.deadline) or math.inf):
+        if now + more_s > min(self._began + WAIT_S, (call and call.deadline) or math.inf):
             raise Unavailable(
                 f"a partition of the split {self._routing.name!r} is busy or is being moved",
                 hint="try again; `coterie splits` shows whether a move is stuck",
                 outcome=Outcome.NOT_APPLIED,
             )
-        await asyncio.sleep(pause_s)
+        return now - self._began
 
 
 class Partitions:
@@ -192,7 +197,9 @@ class Partitions:
                 commit = self._noted(seen, _joined(_translated(own, seen.place), rest))
                 revision = await self._guarded(seen, commit)
             else:
+                waiting.check()
                 async with self._locks[partition]:
+                    waiting.check()
                     revision = await self._take_turn(partition, own, rest, waiting)
             if revision is not None:
                 return revision
