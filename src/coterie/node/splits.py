@@ -84,7 +84,7 @@ def _declared(app: Declarations, configured: Sequence[str]) -> dict[str, Shardin
                 hint=f"did you mean {near}?" if near else "declare it with app.split or app.map",
             )
         if name not in found:
-            found[name] = Sharding("", {name: maps[name].per_tenant})
+            found[name] = Sharding(maps[name].until, {name: maps[name].per_tenant})
     return found
 
 

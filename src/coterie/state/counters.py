@@ -40,6 +40,7 @@ class StrongCounter:
     def __init__(self, deltas: StrongMap[str]) -> None:
         self.name: str = deltas.name
         self._deltas = deltas  # As text, because a sum can exceed MessagePack's 64 bits.
+        deltas.until = "/"
 
     def __repr__(self) -> str:
         return f"StrongCounter({self.name!r})"

@@ -83,6 +83,8 @@ class StrongMap(MapValues[V]):
         self.indexes: dict[str, Index[Any, V]] = {}
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
+        self.until: str = ""
+        """Where its shard keys end if only the configuration splits it."""
         self._encode = self.codec.encode
         self._validate = self.codec.validate
         # The type alone shows that these are valid. Asking msgspec costs more than the rest of a put.

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import (
+    Actor,
     AlreadyExists,
     App,
     Conflict,
@@ -35,6 +36,7 @@ from coterie.node.data import compare, export_data, import_data, open_data
 from coterie.node.data_file import DataFile
 from coterie.ports import Durability, mask_url
 from coterie.runtime import Runtime
+from coterie.security.rekey import rekey
 from coterie.state.splits.block import SplitBlock
 from coterie.state.splits.records import Sharding, balanced
 from coterie.testing import Cluster
@@ -140,7 +142,7 @@ async def test_a_rolling_change_adds_a_database_only_once_all_nodes_have_it() ->
     app, orders = shop()
     async with Cluster(app, nodes=1, store=TWO) as cluster:
         await fill(orders)
-        cluster.store += ",memory://c"
+        cluster.store_urls += ",memory://c"
         runtime = (await cluster.add()).runtime
         with pytest.raises(Unavailable, match=r"shop-1 has not connected to .*memory://c"):
             await move(runtime)
@@ -157,7 +159,7 @@ async def test_a_rolling_change_adds_a_database_only_once_all_nodes_have_it() ->
 async def test_nothing_moves_while_a_node_does_not_know_the_split() -> None:
     app, orders = shop(None)
     async with Cluster(app, nodes=1) as cluster:
-        cluster.store = "orders=memory://a,memory://b"
+        cluster.store_urls = "orders=memory://a,memory://b"
         runtime = (await cluster.add()).runtime
         await fill(orders)
         with pytest.raises(Unavailable, match="shop-1 does not know the split"):
@@ -344,6 +346,34 @@ async def test_a_counter_is_exact_while_it_moves(name: str) -> None:
 
     async with Cluster(app, nodes=1, store=f"{name}=memory://a") as cluster:
         await asyncio.gather(count(), move(cluster.nodes[0].runtime, "memory://a", name))
+
+
+async def test_the_state_of_active_actors_can_move() -> None:
+    app = App("shop")
+
+    @app.actor
+    class Tally(Actor[int]):
+        async def add(self) -> int:
+            self.state += 1
+            return self.state
+
+    async with Cluster(app, nodes=1, store="Tally=memory://a,memory://b") as cluster:
+        actors = [app.client(Tally).for_key(key) for key in "abcdefgh"]
+        assert [await each.add() for each in actors] == [1] * 8
+        await move(cluster.nodes[0].runtime, "memory://a", "Tally")
+        assert [await each.add() for each in actors] == [2] * 8
+
+
+async def test_rekeying_reaches_all_databases(tmp_path: Path) -> None:
+    old, new, config = "o" * 32, "n" * 32, files(tmp_path, "a b")
+    app, orders = shop(encrypt=EncryptionKeys(old))
+    async with connect(app, config=config):
+        await fill(orders)
+    async with connect(shop(encrypt=EncryptionKeys(new, old))[0], config=config) as here:
+        await rekey(here.runtime)
+    app, orders = shop(encrypt=EncryptionKeys(new))
+    async with connect(app, config=config):
+        assert await content(orders) == DATA
 
 
 async def test_a_two_phase_commit_has_a_size_limit() -> None:
