@@ -106,7 +106,8 @@ def _move(
 def _progress(split: SplitSummary) -> str:
     left = f"{split.to_move} partitions to move" if split.to_move else "deleting the old copies"
     copied = f", {split.copied:,} entries copied" if split.copied and split.to_move else ""
-    return f"{split.name}: {left}{copied}; {split.mover or 'nobody'} is working on it."
+    who = f"{split.mover} is working on it" if split.mover else "waiting for a node to take it up"
+    return f"{split.name}: {left}{copied}; {who}."
 
 
 def _print(found: list[SplitSummary], json_: bool) -> None:

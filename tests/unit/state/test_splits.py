@@ -105,12 +105,12 @@ def test_urls_may_contain_commas_and_equals_signs() -> None:
         "etcd://u:pw2@x:1,y:2",
         "sqlite:///my files/a,b.db",
     )
-    config = NodeConfig(store=f"redis://r?db=1 orders={','.join(urls)} carts=memory:")
+    config = NodeConfig(store=f"redis://r orders={','.join(urls)} carts=memory:")
     assert (config.store_url, config.split_urls) == (
-        "redis://r?db=1",
+        "redis://r",
         {"orders": urls, "carts": ("memory:",)},
     )
-    assert not any(password in mask_url(config.store) for password in ("p,w", "pw2"))
+    assert mask_url(config.store) == config.store.replace("p,w", "(secret)").replace("pw2", "(secret)")
 
 
 @pytest.mark.parametrize(
@@ -269,14 +269,15 @@ async def test_idempotent_calls_workflows_and_locks_hold_across_a_move() -> None
     app, orders = shop()
 
     @app.transactional
-    async def add(txn: Transaction, key: str) -> None:
-        txn.put(orders, key, await txn.get(orders, key, 0) + 1)
+    async def add(txn: Transaction, *keys: str) -> None:
+        for key in keys:
+            txn.put(orders, key, await txn.get(orders, key, 0) + 1)
 
     @app.service
     class Till:
         @idempotent
-        async def ring(self, key: str) -> None:
-            await add(key)
+        async def ring(self, *, keys: list[str]) -> None:
+            await add(*keys)
 
     @app.workflow
     async def both(one: str, other: str) -> None:
@@ -284,11 +285,13 @@ async def test_idempotent_calls_workflows_and_locks_hold_across_a_move() -> None
         await step(add, other)
 
     async with Cluster(app, nodes=2, store=TWO) as cluster:
+        with pytest.raises(SplitApart):
+            await app.client(Till).ring(keys=["ada", "bob"])
         async with app.lock("till") as lease:
             await orders.put("fenced", 1, fence=lease)
         for drained in ("memory://a", "memory://b"):
             with idempotency_key("once"):
-                await app.client(Till).ring("ada")
+                await app.client(Till).ring(keys=["ada"])
             await (await both.start("bob", "cy", id="once")).result()
             await move(cluster.nodes[1].runtime, drained)
             with pytest.raises(Fenced):

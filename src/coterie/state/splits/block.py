@@ -67,14 +67,19 @@ class SplitBlock(Block):
             await split.close()
 
     def status(self) -> Mapping[str, Any]:
-        return {name: dict(Counter(split.routing.table.owners)) for name, split in self.splits.items()}
+        tables = {name: split.routing.table for name, split in self.splits.items()}
+        return {
+            name: f"has {table.to_move} partitions to move" for name, table in tables.items() if table.to_move
+        }
 
     def collect(self) -> Iterable[Family]:
         yield gauges(
             "coterie_split_partitions",
             "Partitions of a split in each database.",
             ("split", "database"),
-            {(name, each): n for name, counts in self.status().items() for each, n in counts.items()},
+            Counter(
+                (name, each) for name, split in self.splits.items() for each in split.routing.table.owners
+            ),
         )
         yield gauges(
             "coterie_split_partitions_to_move",
