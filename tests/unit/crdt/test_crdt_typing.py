@@ -1,0 +1,56 @@
+"""Both type checkers accept programs with mergeable types, and report exactly the lines that are wrong."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PROGRAM = """\
+from typing import assert_type
+from coterie import AddWinsSet, App, Counter, MultiValue, Record, Register, Sequence, Text
+
+class Hour(Record):
+    parts: Counter
+    hottest: Register[float]
+    owner: MultiValue[str]
+    steps: Sequence[int]
+    note: Text
+
+app = App("shop")
+carts = app.map("carts", AddWinsSet[str], consistency="eventual")
+hours = app.map("hours", Hour, consistency="causal")
+app.map("plain", int, consistency="eventual")  # wrong
+
+def note(hour: Hour) -> None:
+    hour.hottest.set(max(81.5, hour.hottest.value or 0))
+    assert_type(hour.hottest.value, float | None)
+    assert_type(hour.owner.values, list[str])
+    assert_type(hour.steps[0], int)
+    hour.hottest.set("hot")  # wrong
+    hour.parts.value = 1  # wrong
+    hour.prats.add()  # wrong
+    hour.note.append(1)  # wrong
+
+async def fill(user: str) -> bool:
+    assert_type(await hours.update(user, note), Hour)
+    await carts.update(user, lambda cart: cart.add("apple", "pear"))
+    await carts.update(user, lambda cart: cart.add(1))  # wrong
+    await carts.update(user, note)  # wrong
+    carts.update(user, lambda cart: cart.clear())  # wrong
+    return "apple" in await carts.get(user) and await carts.get(user) == {"apple"}
+"""
+
+
+@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
+@pytest.mark.parametrize("checker", [["mypy", "--strict"], ["basedpyright", "--pythonpath", sys.executable]])
+def test_exactly_the_wrong_lines_are_reported(checker: list[str], tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(PROGRAM)
+    (tmp_path / "pyrightconfig.json").write_text('{"typeCheckingMode": "strict"}')
+    command = [sys.executable, "-m", *checker, "shop.py"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    reported = {int(line) for line in re.findall(r"shop\.py:(\d+):.* error:", output)}
+    assert reported == {n for n, line in enumerate(PROGRAM.splitlines(), 1) if "# wrong" in line}, output
