@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Callable
 
 import msgspec
 
 from ..codec import UNREADABLE, record_decoder
 from ..errors import CorruptData
-from .dots import Positive
+from .dots import Dot, Positive
 
 ADD_WINS, REMOVE_WINS, FLAG, REGISTER, MULTI_VALUE, COUNTER = b"a", b"w", b"f", b"r", b"m", b"c"
 TEXT, SEQUENCE = b"t", b"s"
@@ -33,8 +34,10 @@ SNAPSHOT_HEADER = struct.Struct(">IQ")
 
 # See `counters`.
 RESET, CLAIM, FOLDED = b"-", b"?", b"="
-read_total = record_decoder(tuple[Positive, int], "a counter")
-read_claim = record_decoder(frozenset[tuple[Positive, Positive]], "a counter")
+read_total: Callable[[bytes], tuple[int, int]] = record_decoder(tuple[Positive, int], "a counter")
+read_claim: Callable[[bytes], frozenset[Dot]] = record_decoder(
+    frozenset[tuple[Positive, Positive]], "a counter"
+)
 
 _one_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 _HEAD = re.compile(rb"(?:\.[^.:]+:){0,32}[a-z]")
