@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -71,8 +72,19 @@ class Activation:
         self._ready = self._ended = self._edited = False
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
-    async def run(self, turn: Turn, here: Call) -> bytes:
-        """Handle a message for the call `here`. Return its encoded reply once its effects are saved."""
+    def run(self, turn: Turn, here: Call) -> Coroutine[Any, Any, bytes]:
+        """Handle a message, and return its encoded reply once its effects are saved. Await it at once."""
+        if (
+            turn.method.awaits
+            or self.pending
+            or self.saver
+            or self._edited
+            or not (self._ready and turn.first)
+        ):
+            return self._run_in_order(turn, here)
+        return self._execute(turn, here)  # Nothing is ahead of it, and nothing can interrupt it.
+
+    async def _run_in_order(self, turn: Turn, here: Call) -> bytes:
         method = turn.method
         if self.pending >= self.host.spec.mailbox:
             raise self._full()
@@ -313,8 +325,13 @@ class Activation:
         """Run a timer or a reminder. The current task must exist only for that."""
         here = self.own_call(self.host.loop.time() + self.host.spec.reminder_timeout_s, seen)
         CURRENT.set(here)
-        async with asyncio.timeout_at(here.deadline):
-            await self.host.observe(turn, here)
+        try:
+            async with asyncio.timeout_at(here.deadline):
+                await self.host.observe(turn, here)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            raise RuntimeError("it waited for something that was cancelled") from error
 
     def _set_timer(self, name: str, timer: Timer | None) -> None:
         if name in self._timers:
@@ -360,6 +377,7 @@ class Activation:
     async def _call_on_passivate(self) -> None:
         with self.host.logging_failure(f"{self.name}.on_passivate"):
             await self._wait(Turn(self, self.host.spec.method("on_passivate"), (), ""))
+            self._release()
             CURRENT.set(self.own_call(None))
             async with asyncio.timeout(_HOOK_S):
                 await self.actor.on_passivate()

@@ -110,10 +110,16 @@ class ActorBlock(Block):
             self._background.run(f"passivating {host.spec}", host.keep_sweeping)
 
     async def retire(self) -> None:
-        if self._groups is not None:
+        """Hand the partitions over. The last node keeps them until it has answered what it accepted."""
+        directory = self.runtime.block(MembershipBlock).directory
+        nodes = {each.node for name in self.hosts for each in directory.endpoints(name)}
+        if self._groups is not None and nodes - {self.runtime.id}:
             await self._groups.retire(_HANDOVER_S)
 
     async def drain(self, timeout_s: float) -> None:
+        while self.services.pending:  # noqa: ASYNC110 - the runtime bounds it
+            await asyncio.sleep(0.01)
+        await self.leave()
         if tasks := self._tasks():
             await asyncio.wait(tasks, timeout=timeout_s)
 

@@ -88,7 +88,7 @@ class ActorBinding:
         given = {each.name: value for each, value in pairs if each.required or value != each.default}
         return await self.call(method, (), given, here, here.deadline)
 
-    async def call(  # noqa: PLR0912 - each function call would make every message slower
+    async def call(  # noqa: C901, PLR0912 - each function call would make every message slower
         self,
         method: MethodSpec,
         args: tuple[Any, ...],
@@ -135,6 +135,8 @@ class ActorBinding:
                     sent = target, sent[1]
                 else:
                     await retries.wait(error, self._placement, partition, address)
+                if retries.unknown:  # The message must end before the records of that attempt expire.
+                    until = min(until, retries.until + RETRY_WINDOW_S)
                 metadata, now = replace(metadata, retry=metadata.retry + bool(address)), self._time()
             else:
                 return method.decode_result(reply)
@@ -182,23 +184,24 @@ class _Retries:
         self._time = asyncio.get_running_loop().time
         self._plan = plan
         self._path = path
-        self._until = until - _LAST_ATTEMPT_S
+        self.until = until - _LAST_ATTEMPT_S
         self._moves = self._failures = 0
-        self._unknown = False
+        self.unknown = False
+        """Whether an attempt may have had an effect."""
 
     async def wait(
         self, failure: CoterieError | Failure, placement: Placement, partition: int, tried: str
     ) -> None:
         """Return when it is time for the next attempt, or raise the error of the call."""
-        self._unknown |= failure.outcome is Outcome.UNKNOWN
+        self.unknown |= failure.outcome is Outcome.UNKNOWN
         error: Exception
         if failure.code == Moved.code or isinstance(failure, Unavailable):
             self._moves += 1
             pause_s = backoff_s(self._moves, first_s=0.002, longest_s=0.5) * (0.5 + self._random() / 2)
-            wake = min(self._until, self._time() + pause_s)
+            wake = min(self.until, self._time() + pause_s)
             while placement.addresses[partition] == tried and (left_s := wake - self._time()) > 0:
                 await wait_at_most(placement.changed, left_s + 0.001)
-            if self._time() < self._until:
+            if self._time() < self.until:
                 return
             error = Unavailable(
                 f"{self._plan.method.service}[{self._path}] cannot be reached: {failure.message}",
@@ -209,7 +212,7 @@ class _Retries:
             error = self._errors.from_failure(failure) if isinstance(failure, Failure) else failure
             if await self._policy_retries(error):
                 return
-        if self._unknown and isinstance(error, CoterieError):
+        if self.unknown and isinstance(error, CoterieError):
             error.outcome = Outcome.UNKNOWN
         raise error from None
 
@@ -224,14 +227,14 @@ class _Retries:
             idempotent=True,
             budget=plan.budget,
             now=self._time(),
-            until=self._until,
+            until=self.until,
             chance=self._random(),
             tell=plan.tell,
         )
         if pause_s is None:
             return False
         await asyncio.sleep(pause_s)
-        return self._time() < self._until
+        return self._time() < self.until
 
 
 def _for_older_node(error: Exception, target: str, values: tuple[Any, ...]) -> str | None:

@@ -64,10 +64,13 @@ class Partition:
             raise
 
     async def finish(self, within_s: float) -> None:
-        busy, time = [each for each in self.active.values() if each.pending], self._host.loop.time
+        busy, time = (
+            [each for each in self.active.values() if each.pending or each.saver],
+            self._host.loop.time,
+        )
         until = time() + within_s
         self.close()
-        while time() < until and any(each.pending for each in busy):  # noqa: ASYNC110 - brief and rare
+        while time() < until and any(each.pending or each.saver for each in busy):  # noqa: ASYNC110 - brief and rare
             await asyncio.sleep(0.005)
 
     def close(self) -> None:

@@ -72,7 +72,7 @@ class Method(msgspec.Struct, frozen=True, eq=False):
     reentrant: bool
     deduplicated: bool
     awaits: bool
-    """If it does not, it cannot tell anyone what it sees, so it may run on state that is not saved yet."""
+    """False if the method has no `await`. Then it calls nobody, so it may see state that is not saved yet."""
 
 
 class ActorSpec:
@@ -122,7 +122,11 @@ class ActorSpec:
             outer = getattr(self.cls, name)
             reentrant = hasattr(outer, "__coterie_reentrant__")
             deduplicated = not reentrant and spec.keeps_replies == spec.idempotent
-            awaits = outer is not function or any(op.opname == "SEND" for op in dis.get_instructions(outer))
+            awaits = (
+                reentrant
+                or outer is not function
+                or any(op.opname == "SEND" for op in dis.get_instructions(outer))
+            )
             self._methods[name] = Method(name, spec, _positional(outer), reentrant, deduplicated, awaits)
         return self._methods[name]
 

@@ -35,7 +35,7 @@ class Timer(NamedTuple):
     seen: str
 
 
-class Turn(msgspec.Struct, eq=False):
+class Turn(msgspec.Struct, eq=False, gc=False):
     """One run of a method. It is the message's `Execution`, whose journal is opened at the first step."""
 
     activation: Activation

@@ -143,7 +143,12 @@ async def unsaved_state_does_not_leak() -> None:
             "self.in_doubt",
             "False",
         ),
-        (unsaved_state_does_not_leak, Activation.run, "method.awaits and self.saver is not None", "False"),
+        (
+            unsaved_state_does_not_leak,
+            Activation._run_in_order,
+            "method.awaits and self.saver is not None",
+            "False",
+        ),
         (unsaved_state_does_not_leak, Activation._execute, "if self.saver is None", "if not turn.changed"),
     ],
 )
@@ -175,6 +180,15 @@ async def test_nodes_come_and_go_without_a_failed_call() -> None:
         await c.balanced(within_s=0.5)
         await c.kill(1)
         await calls
+
+
+@virtual
+async def test_the_last_node_answers_what_it_has_accepted() -> None:
+    async with Pads() as c:
+        calls = asyncio.gather(c.pad("a").slow("x", 3), c.pad("a").add("y"))
+        await asyncio.sleep(0.1)
+        await c.nodes[0].drain()
+        assert await calls == [None, ["x", "y"]]
 
 
 @virtual
