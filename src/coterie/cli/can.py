@@ -9,6 +9,7 @@ import click
 from ..app import App
 from ..context import Principal
 from ..errors import InvalidArgument, most_similar
+from ..replication.maps import MergedMap
 from ..runtime.rules import Action
 from ..security.permissions import Permissions
 from .api_keys import checked_roles, roles_option
@@ -76,7 +77,7 @@ def _operations(app: App) -> list[tuple[Action, str]]:
     methods = [method.target for service in app.services.values() for method in service.methods.values()]
     targets: dict[tuple[Action, ...], list[str]] = {
         ("call",): methods,
-        ("read", "write"): [*app.maps],
+        ("read", "write"): [*app.maps, *app.declared(MergedMap)],
         ("publish", "subscribe"): [*app.topics],
         ("start", "manage"): [*app.workflows],
         ("view",): ["pages", "metrics"],

@@ -135,6 +135,7 @@ class ReplicationBlock(Block):
             msgspec.structs.replace(me, shapes=self.roster.shapes, started=int(runtime.ports.clock.time()))
         )
         self.messenger.serve("roster", list[Replica], self._answer_roster)
+        self.messenger.serve("key_ids", object, self._answer_key_ids)
         sync.wake()
         period_s = runtime.config.gossip_s or 0.5
         self._repeat("anti-entropy", period_s, partial(self._run_round, sync))
@@ -287,6 +288,29 @@ class ReplicationBlock(Block):
                 async for key, entries in access.scan(each, f"{name}/{tenant_prefix(each, tenant)}"):
                     total += len(key) + len(entries.encode())
         return total
+
+    async def old_keys(self) -> list[tuple[str, bytes]]:
+        """Return the files that need an outdated encryption key, each with that key's id.
+
+        Raises `Unavailable` if a replica does not answer, because it might not start without an old key.
+        """
+        current = {name: keys.current() for name, keys in _families(self.maps.values()).items() if keys}
+        found: list[tuple[str, bytes]] = []
+        hint = "start each node that has a replica, or run `coterie maps forget` for it"
+        if current and not await self.replicas():
+            raise Unavailable("no node is running to say which keys its replica needs", hint=hint)
+        for record in await self.replicas() if current else ():
+            try:
+                needed = await self.messenger.ask(record, "key_ids", None, list[tuple[str, bytes]])
+            except Unavailable as error:
+                raise Unavailable(f"{record.name} did not say which keys it needs", hint=hint) from error
+            found += [
+                (f"{name} on {record.name}", id_) for name, id_ in needed if current.get(name, id_) != id_
+            ]
+        return found
+
+    async def _answer_key_ids(self, _: object) -> list[tuple[str, bytes]]:
+        return [] if self.storage is None else sorted(self.storage.key_ids)
 
     def _behind(self) -> bool:
         """Return whether a peer that answers has changes that this node has lacked since it started."""

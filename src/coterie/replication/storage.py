@@ -60,7 +60,8 @@ class Storage:
         self.journal: Journal = Journal(directory, self._roll_back)
         self._entropy = entropy
         self._undeclared: list[Record] = []
-        self._key_ids: set[tuple[str, bytes]] = set()  # The encryption keys that the files need, by family.
+        self.key_ids: set[tuple[str, bytes]] = set()
+        """The encryption keys that the files need, each with its family."""
         self._lock = -1
 
     def new_writer(self) -> int:
@@ -146,7 +147,7 @@ class Storage:
     @property
     def needs_old_keys(self) -> bool:
         """Whether the files hold records that the current encryption key has not encrypted."""
-        return any((keys := self.families[family]) and keys.current() != id_ for family, id_ in self._key_ids)
+        return any((keys := self.families[family]) and keys.current() != id_ for family, id_ in self.key_ids)
 
     async def maintain(self) -> None:
         """Keep the files complete and within their bounds. Call it every second or so."""
@@ -166,14 +167,14 @@ class Storage:
     async def checkpoint(self) -> None:
         """Rewrite the files, so that they hold only the current state. Raises `Unavailable`."""
         async with self.bulk:
-            current = {(family, keys.current()) for family, keys in self.families.items() if keys}
-            replaced = self._key_ids - current
+            current = {(family, keys.current() if keys else b"") for family, keys in self.families.items()}
+            replaced = self.key_ids - current
             await self.flush()  # The last record of a cancelled join must not part from its rows.
             try:
                 await self.journal.checkpoint(self._capture)
             except OSError as error:
                 raise Unavailable(f"no checkpoint can be written to {self.directory}: {error}") from error
-            self._key_ids -= replaced
+            self.key_ids -= replaced
 
     def _capture(self) -> Iterator[Record]:
         meta = [(_META + key, value) for key, value in self.meta.items()]
@@ -184,12 +185,13 @@ class Storage:
     def _encrypted(self, name: str, record: bytes) -> Record:
         if keys := self.families[family := family_of(name)]:
             record = keys.encrypt(record, f"replica/{family}", name, self._entropy.secret)
-            self._key_ids.add((family, key_id(record)))
+        self.key_ids.add((family, key_id(record)))
         return name, record
 
     def _decrypted(self, name: str, record: bytes) -> bytes:
-        if keys := self.families[family := family_of(name)]:
-            self._key_ids.add((family, key_id(record)))
+        family = family_of(name)
+        self.key_ids.add((family, key_id(record)))
+        if keys := self.families[family]:
             return keys.decrypt(record, f"replica/{family}", name)
         if key_id(record):
             raise MissingKey(f"{family!r} is encrypted", hint="declare the map with encrypt=")

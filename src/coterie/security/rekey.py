@@ -11,6 +11,8 @@ import msgspec
 from ..codec.encryption import ENCRYPTED, EncryptionKeys, key_id
 from ..errors import Conflict, CorruptData
 from ..ports.store import Check, Commit, Entry, Put
+from ..replication.block import ReplicationBlock
+from ..replication.maps import MergedMap
 from ..runtime import Attempts, Declarations, Runtime
 from ..runtime.reading import pages
 from ..state import StrongMap
@@ -38,7 +40,7 @@ class Finding(msgspec.Struct, frozen=True, order=True):
 
 def keys_of(app: Declarations) -> list[EncryptionKeys]:
     """Return the keys of everything that an app encrypts."""
-    kinds: tuple[Any, ...] = (StrongMap, Topic, Workflow)
+    kinds: tuple[Any, ...] = (StrongMap, MergedMap, Topic, Workflow)
     found = [each.encrypt for kind in kinds for each in app.declared(kind).values()]
     return [keys for keys in (*found, app.result_keys) if keys is not None]
 
@@ -61,6 +63,9 @@ async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
             await job.count_events(each)
     for name in {w.base for w in app.declared(Workflow).values() if w.encrypt and not w.encrypt.decrypt_only}:
         await job.count_unencrypted_runs(name)
+    if app.declared(MergedMap):  # Nodes rewrite their own files.
+        for place, id_ in await runtime.block(ReplicationBlock).old_keys():
+            job.found[f"replica of {place}", id_, "remaining"] += 1
     found = job.found + (before | await job.count_records(retired))
     return sorted(Finding(place, id_.hex() or "none", state, n) for (place, id_, state), n in found.items())
 

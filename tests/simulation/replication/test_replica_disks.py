@@ -24,6 +24,7 @@ from coterie.replication.storage import Storage
 from coterie.replication.sync import Push, Reply, Request, Synchronizer
 from coterie.replication.table import Table, encode_rows
 from coterie.replication.transfer import Piece
+from coterie.security.rekey import rekey
 
 
 def adding(element: str) -> Mutator:
@@ -125,15 +126,21 @@ async def test_a_damaged_replica_does_not_start_and_is_rebuilt(site: Site) -> No
 
 @simulated
 async def test_files_are_encrypted_and_follow_a_new_key(site: Site) -> None:
-    async def start(*keys: str) -> Any:
+    async def start(*keys: str, host: str = "a") -> Any:
         program, encrypt = App("shop"), EncryptionKeys(*keys) if keys else None
         cards = program.map("cards", Register[str], consistency="eventual", encrypt=encrypt)
-        await site.start("a", program)
+        await site.start(host, program)
         return cards
 
     old, new = "o" * 32, "n" * 32
     await site.on("a", (await start(old)).put("secret key", "secret value"))
     assert b"secret" not in b"".join(site.files("a").values())
+    await start(new, old, host="b")
+    (finding,) = await site.on("b", rekey(site.nodes["b"].runtime))
+    assert finding.place == "replica of cards on a"
+    site.world.kill("b")
+    with pytest.raises(Unavailable, match="b did not say"):
+        await site.on("a", rekey(site.nodes["a"].runtime))
     for keys in ([], [new]):
         with pytest.raises(CorruptData, match="is encrypted"):
             await start(*keys)
