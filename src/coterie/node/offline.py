@@ -80,7 +80,7 @@ class OfflineStart:
         if not isinstance(self.failure, Unavailable | DeadlineExceeded):
             raise self.failure
         _log.warning("starting without the engine: only eventual and causal maps work until it answers")
-        log = saved.log and cast("Log", _Late(self, "log", saved.log))
+        log = None if saved.log is None else cast("Log", _Late(self, "log", saved.log))
         return Opened(cast("Store", _LateStore(self, "store", saved.store)), log, self._engines)
 
     async def _attempt(self) -> Opened:
@@ -95,7 +95,9 @@ class OfflineStart:
         finally:
             self._tried.set()
         entries = {prefix: {entry.key: entry for entry in each} for prefix, each in found.items()}
-        saved = Saved(self._url, opened.store.guarantees, opened.log and opened.log.guarantees, entries)
+        saved = Saved(
+            self._url, opened.store.guarantees, opened.log.guarantees if opened.log else None, entries
+        )
         self._save(saved)
         for prefix in self._prefixes:
             saving = partial(follow, opened.store, prefix, partial(self._apply, saved, prefix))

@@ -251,8 +251,9 @@ def _quorum_s() -> float:
 
 
 async def _before_deadline(work: Awaitable[State], outcome: Outcome) -> State:
+    timeout = asyncio.timeout_at(current().deadline)
     try:
-        async with asyncio.timeout_at(current().deadline) as timeout:
+        async with timeout:
             return await work
     except TimeoutError:
         if not timeout.expired():

@@ -318,7 +318,7 @@ class ReplicaLog:
                 self._paused = True
                 await durable
 
-    def replay(self, encoded: bytes) -> None:
+    async def replay(self, encoded: bytes) -> None:
         """Apply a record of the journal. Call `roll_back` after the last one."""
         match record := _decode(encoded):
             case _Applied():
@@ -328,6 +328,7 @@ class ReplicaLog:
             case _Joined():
                 for chunk in self._chunks[len(self._chunks) - record.chunks :]:
                     add_rows(self.table, chunk)
+                    await asyncio.sleep(0)
                 self._chunks.clear()
                 self._advance(record.seen)
             case _Retained():

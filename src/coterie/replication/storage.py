@@ -112,7 +112,7 @@ class Storage:
                 if name.startswith(_META):
                     self.meta[name.removeprefix(_META)] = record
                 elif family_of(name) in self.families:
-                    self.log(name).replay(self._decrypted(name, record))
+                    await self.log(name).replay(self._decrypted(name, record))
                 else:
                     self._undeclared.append((name, record))
                 work += len(record)

@@ -141,7 +141,7 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
             await site.engine.start()
             await test(site, **fixtures)
 
-        run(main, seed=fixtures.get("seed", 0), max_events=3_000_000)
+        run(main, seed=fixtures.get("seed", 0))
 
     parameters = list(inspect.signature(test).parameters.values())
     vars(in_world)["__signature__"] = inspect.Signature(parameters[1:])

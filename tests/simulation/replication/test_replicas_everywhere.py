@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from dataclasses import dataclass
 from typing import Any
 
@@ -67,6 +68,23 @@ async def test_nodes_converge_without_the_engine_and_through_a_third_node(site: 
     await site.start("abc")
     await site.on("a", add("ann", "apple"))
     await site.agree("abc", {"ann": {"apple"}})
+
+
+@pytest.mark.slow("src/coterie/replication")
+@simulated
+async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    """`COTERIE_HOURS=48` makes it days."""
+    hours = [str(hour) for hour in range(int(os.environ.get("COTERIE_HOURS", "2")))]
+    caplog.set_level("ERROR", "coterie")
+    await site.start("ab", gossip_s=10, lease_s=30)
+    site.world.partition("a")
+    for hour in hours:
+        await asyncio.sleep(3600)
+        for host in "ab":
+            await site.on(host, add(host, hour))
+    site.world.heal()
+    await site.agree("ab", {"a": set(hours), "b": set(hours)})
+    assert not caplog.records
 
 
 @dataclass
