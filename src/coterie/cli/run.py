@@ -16,12 +16,12 @@ import click
 
 from ..app import App
 from ..errors import InvalidConfiguration
-from ..node import Node, NodeConfig
+from ..node import Node, NodeConfig, Ports
 from ..telemetry.log_output import configure
 from .options import Command, as_json, epilog, load, node_options, note_exposed, place_of, run_async, target
 from .output import echo, forget_reader, json_line
 
-__all__ = ["command"]
+__all__ = ["command", "serve"]
 
 
 @click.command(
@@ -49,11 +49,14 @@ def command(target: str, until_eof: bool, console: bool, json_: bool, **options:
     if console:
         config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
     configure(config.log_level, config.log_format, config.name, own_process=True)
-    run_async(_serve(app, config, until_eof=until_eof, as_json=json_))
+    run_async(serve(app, config, until_eof=until_eof, as_json=json_))
 
 
-async def _serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool) -> None:
-    node = Node(app, config)
+async def serve(
+    app: App, config: NodeConfig, *, until_eof: bool, as_json: bool, ports: Ports | None = None
+) -> None:
+    """Run a node until a signal stops it, and print its progress."""
+    node = Node(app, config, ports=ports)
     drain, hurry = asyncio.Event(), asyncio.Event()
 
     def stop() -> None:

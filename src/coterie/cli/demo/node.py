@@ -1,0 +1,57 @@
+"""One node of the demo. It is `coterie run`, except that some of its connections lead through a proxy."""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+
+from ...app import load_app
+from ...engines.system import SystemClock, SystemEntropy
+from ...engines.tcp import TcpWire
+from ...engines.tcp.channel import TcpChannel
+from ...node import NodeConfig, Ports
+from ...ports.store import StoreGuarantees
+from ...telemetry.log_output import configure
+from ..options import run_async
+from ..run import serve
+from .remote_store import RemoteStore
+
+__all__ = ["TARGET", "VARIABLE", "Plan"]
+
+TARGET = "coterie.cli.demo.shop"
+VARIABLE = "DEMO_NODE"
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """What a node gets as JSON in `VARIABLE`. `routes` has the proxy for each address beyond the cable."""
+
+    name: str
+    data: str
+    listen: str
+    database: str
+    guarantees: StoreGuarantees
+    routes: dict[str, str]
+
+
+async def _run(plan: Plan) -> None:
+    class RoutedWire(TcpWire):
+        def connect(self, address: str) -> TcpChannel:
+            return super().connect(plan.routes.get(address, address))
+
+    entropy = SystemEntropy()
+    wire = RoutedWire(entropy=entropy)
+    store = RemoteStore(wire.connect(plan.database), plan.guarantees)
+    ports = Ports(clock=SystemClock(), entropy=entropy, store=store, log=None, wire=wire, engines=())
+    config = NodeConfig(
+        name=plan.name, data=plan.data, listen=plan.listen, http="127.0.0.1:0", gateway={"console": True}
+    )
+    configure(config.log_level, config.log_format, config.name, own_process=True)
+    try:
+        await serve(load_app(TARGET), config, until_eof=True, as_json=True, ports=ports)
+    finally:
+        await wire.close()
+
+
+if __name__ == "__main__":
+    run_async(_run(msgspec.json.decode(os.environ[VARIABLE], type=Plan)))

@@ -1,0 +1,77 @@
+"""Draws the demo on a terminal of 80 by 24 characters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from rich.console import Group, RenderableType
+from rich.padding import Padding
+from rich.table import Table
+from rich.text import Text
+
+from ..output import visible
+from .cap import MAPS, SCENES, Check, Scene
+from .cluster import FAR, NODES, Reply
+
+__all__ = ["check_line", "picture", "scene_text"]
+
+_WIDTH = 78
+_COLUMN = 17
+
+
+def scene_text(scene: Scene, checks: Sequence[Check]) -> RenderableType:
+    """Return a scene with what has been checked so far."""
+    number = f"{list(SCENES).index(scene) + 1}/{len(SCENES)}  "
+    grid = Table.grid()
+    grid.add_column(width=_WIDTH)
+    grid.add_row(Text.assemble((number, "cyan"), (scene.title, "bold")))
+    grid.add_row(Padding(Text(scene.explanation, "dim"), (0, 0, 0, len(number))))
+    return Group(grid, *map(check_line, checks), "")
+
+
+def check_line(check: Check) -> Text:
+    """Return one check."""
+    color = "red" if not check.ok else "yellow" if check.observed.startswith("refused") else "green"
+    mark = ("  ✓  ", "green") if check.ok else ("  ✗  ", "bold red")
+    return Text.assemble(mark, (f"{check.node:8}", "bold"), f"{check.what:41}", (check.observed, color))
+
+
+def picture(values: Mapping[str, Mapping[str, Reply]], focus: str, *, cut: bool) -> RenderableType:
+    """Return the network, and under each node what it reads. The map `focus` is highlighted."""
+    near = "".join(f"● {name} ".ljust(_COLUMN + 2, "━") for name in NODES[:2])
+    link = ("╸ ✗ ╺━", "bold red") if cut else ("━━━━━━", "green")
+    network = Text.assemble(
+        (" ■ database ━━━" + near, "green"), link, (f"● {FAR}", "red" if cut else "green")
+    )
+    network.highlight_words([*NODES, "database"], "bold default")
+    lines = [network]
+    for name, consistency in MAPS.items():
+        replies = [values[name].get(node) for node in NODES]
+        known = [each.value for each in replies if each and not each.error]
+        columns = [_cell(each, known, stacked=name == "comments") for each in replies]
+        labels = [Text(consistency, "bold cyan" if name == focus else "bold"), Text(name, "dim")]
+        for row in range(-1, 3 if name == "comments" else 2):
+            label, *cells = (each[row] if 0 <= row < len(each) else Text() for each in (labels, *columns))
+            label.align("left", 14)
+            for cell in cells:
+                cell.truncate(_COLUMN + 2, overflow="ellipsis", pad=True)
+            marker = (" ▌ " if name == focus and row >= 0 else "   ", "cyan")
+            wall = ("┊     " if cut else "      ", "red")
+            lines.append(Text.assemble(marker, label, cells[0], cells[1], wall, cells[2]))
+    for line in lines:
+        line.rstrip()
+        line.no_wrap = True
+    return Group(*lines, "")
+
+
+def _cell(reply: Reply | None, known: Sequence[object], *, stacked: bool) -> list[Text]:
+    """Return the lines of one answer. An element that some node lacks is yellow."""
+    if reply is None:
+        return [Text("…", "dim")]
+    if reply.error:
+        return [Text(reply.error.replace("_", " "), "red")]
+    if not isinstance(reply.value, list):
+        return [Text(f"{reply.value} left")]
+    others = [each for each in known if isinstance(each, list)]
+    items = [Text(visible(e), "" if all(e in each for each in others) else "yellow") for e in reply.value]
+    return [Text("empty", "dim")] if not items else items if stacked else [Text(", ").join(items)]
