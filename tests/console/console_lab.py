@@ -25,6 +25,8 @@ VIEWS = (
     "topics",
     "services",
     "state",
+    "maps",
+    "actors",
     "jobs",
     "config",
     "errors",
@@ -101,6 +103,26 @@ def chromium() -> Iterator[Browser]:
     expect.set_options(timeout=1000 * PATIENCE_S)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
+
+
+@contextmanager
+def running_demo() -> Iterator[tuple[dict[str, str], Callable[[int], None]]]:
+    """Play the first scene of `coterie demo cap`. Yield the consoles, and a function to play more."""
+    command = [sys.executable, "-m", "coterie", "demo", "cap", "--step", "--json"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as demo:
+
+        def play(scenes: int) -> None:
+            for _ in range(scenes):
+                demo.stdin.write(b"\n")
+                next(events)
+
+        try:
+            events = (each for each in map(json.loads, demo.stdout) if each["event"] in {"ready", "values"})
+            nodes = next(events)["nodes"]
+            next(events)
+            yield {name: f"{node['http']}/console/" for name, node in nodes.items()}, play
+        finally:
+            demo.terminate()
 
 
 def wait_loaded(page: Page) -> None:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from console_lab import VIEWS, Shop, chromium, running_shop, wait_loaded
+from console_lab import VIEWS, Shop, chromium, running_demo, running_shop, wait_loaded
 from playwright.sync_api import Page
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
@@ -24,6 +24,7 @@ def keep_buying(shop: Shop, stop: threading.Event) -> None:
     number = 7312
     while not stop.wait(random.uniform(0.1, 0.7)):
         number += 1
+        shop.call("visit", user=random.choice(("ada", "ada", "bob", "cleo")))
         shop.buy(f"o-{number}", node=f"shop-{number % 3 + 1}")
 
 
@@ -52,7 +53,16 @@ def shoot_all(url: str, folder: Path | None) -> None:
                 shoot(page, view, folder / f"{view}-{width}.png", full_page=True)
 
 
+def shoot_demo() -> None:
+    with running_demo() as (consoles, play), chromium() as browser:
+        play(3)
+        page = browser.new_page(base_url=consoles["berlin"], viewport={"width": 1280, "height": 860})
+        shoot(page, "maps", IMAGES / "console-maps.png")
+
+
 def main() -> None:
+    if not sys.argv[1:]:
+        shoot_demo()
     stop = threading.Event()
     with (
         TemporaryDirectory() as data,

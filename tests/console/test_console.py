@@ -13,7 +13,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
+from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_demo, running_shop, wait_loaded, wait_until
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 pytestmark = pytest.mark.slow("src/coterie/gateway", "src/coterie/admin")
@@ -258,7 +258,7 @@ def test_configuration_is_changed_and_rolled_back(page: Page, shop: Shop) -> Non
 def test_the_keyboard_alone_runs_a_job(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     wait_loaded(page)
-    page.keyboard.press("7")
+    page.keyboard.press("9")
     expect(button(page, "Run now")).to_be_visible()
     page.keyboard.press("Control+k")
     page.keyboard.type("run now\n")
@@ -346,6 +346,7 @@ def test_every_view_is_accessible_and_fits_the_screen(
         assert page.evaluate("document.documentElement.scrollWidth") <= width, page.url
         expect(page.get_by_role("alert")).to_have_count(0)
 
+    shop.call("visit", user="ada")
     shop.buy("parked", sku="cup")
     shop.buy("dead", postcode="AT-6900")
     page.set_viewport_size({"width": width, "height": 800})
@@ -410,3 +411,45 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         finally:
             os.kill(pid, signal.SIGCONT)
         expect(page.locator(".banner")).to_be_hidden()
+
+
+def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page) -> None:
+    with running_demo() as (consoles, play):
+        play(3)
+        cart = row(panel(page, "Values of carts"), "ada").locator("code")
+        page.goto(f"{consoles['berlin']}#maps")
+        expect(page.locator("h1")).to_have_text("sydney cannot be reached.")
+        expect(row(panel(page, "Maps"), "carts")).to_contain_text("2 of 3")
+        expect(cart).to_contain_text(["tea", "tea"])
+        page.goto(f"{consoles['sydney']}#maps")  # This node has no engine now.
+        expect(page.locator("h1")).to_have_text("berlin and paris cannot be reached.")
+        expect(cart).to_have_text(['["honey"]'])
+        play(1)
+        expect(page.locator("h1")).to_have_text("All replicas agree.")
+        expect(cart).to_contain_text(["honey"] * 3)
+
+
+def test_a_conflict_is_shown_and_an_unreachable_replica_can_be_forgotten(page: Page, shop: Shop) -> None:
+    page.goto("#maps?only=conflicts")
+    shop.shell("coterie chaos partition shop.py shop-2 --for 300")
+    shop.call("move", user="bob", postcode=MARKUP)
+    shop.call("move", "shop-2", user="bob", postcode="75001")
+    cut_off = row(panel(page, "Replicas of postcodes"), "shop-2")
+    act(cut_off, "Forget")
+    expect(cut_off).to_have_count(0)
+    shop.shell("coterie chaos heal shop.py")
+    expect(cut_off).to_contain_text("Up")
+    expect(row(page, "bob")).to_contain_text(f'concurrent: "75001" and "{MARKUP}"')
+
+
+def test_an_actor_is_found_and_its_reminder_is_cancelled(page: Page, shop: Shop) -> None:
+    def reminders() -> list[object]:
+        return json.loads(shop.shell("coterie actors show shop.py Basket cleo --json"))["reminders"]
+
+    shop.call("visit", user="cleo")
+    page.goto("#actors")
+    page.get_by_role("link", name="cleo").click()
+    expect(panel(page, "Actor").locator("pre")).to_have_text("1")
+    assert reminders()
+    act(row(panel(page, "Actor"), "expire"), "Cancel")
+    assert not reminders()

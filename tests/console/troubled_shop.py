@@ -7,7 +7,7 @@ import random
 import sys
 from dataclasses import dataclass
 
-from coterie import App, Lease, Retry, step, wait_for
+from coterie import Actor, App, Lease, Register, Retry, step, wait_for
 
 app = App("shop")
 
@@ -30,6 +30,7 @@ approved = app.signal("approved", bool)
 stock = app.map("stock", int)
 repaired = app.map("repaired", bool)
 parcels = app.map("parcels", str)
+postcodes = app.map("postcodes", Register[str], consistency="eventual")
 orders = app.topic("orders", Order, key=lambda order: order.id, partitions=3)
 
 
@@ -77,11 +78,28 @@ async def ship(order: Order) -> None:
     await parcels.put(order.id, order.postcode)
 
 
+@app.actor
+class Basket(Actor[int]):
+    async def add(self) -> None:
+        self.state += 1
+        self.remind(self.expire, after_s=3600)
+
+    async def expire(self) -> None:
+        self.state = 0
+
+
 @app.service
 class Shop:
     async def buy(self, order: Order) -> None:
         """Start the checkout of an order."""
         await checkout.start(order, id=order.id)
+
+    async def visit(self, user: str, postcode: str = "10115") -> None:
+        await postcodes.put(user, postcode)
+        await app.client(Basket).for_key(user).add()
+
+    async def move(self, user: str, postcode: str) -> None:
+        await postcodes.put(user, postcode)
 
     async def pay(self) -> None:
         await payments.charge(Order("", ""))

@@ -10,7 +10,18 @@ __all__ = ["CHECKS", "Area", "Check", "Urgency"]
 Urgency = Literal["critical", "warning", "healing"]
 """Act now; act soon; nothing to do."""
 Area = Literal[
-    "nodes", "engine", "security", "services", "state", "locks", "jobs", "workflows", "topics", "errors"
+    "nodes",
+    "engine",
+    "security",
+    "services",
+    "state",
+    "maps",
+    "actors",
+    "locks",
+    "jobs",
+    "workflows",
+    "topics",
+    "errors",
 ]
 
 
@@ -53,6 +64,15 @@ CHECKS: Mapping[str, Check] = {
         "critical", "state", "coterie splits TARGET",
         "The app cannot use these entries. Those in the split's other databases are not affected.",
     ),
+    "replica_failing": Check(
+        "critical", "maps", "coterie maps TARGET",
+        "Its eventual and causal maps grow stale, and writes there may fail. Once you remove the cause, it "
+        "catches up without a restart.",
+    ),
+    "keys_unavailable": Check(
+        "critical", "maps", "coterie maps TARGET {0}",
+        "These keys cannot be read. Other nodes keep new writes as hints until an owner is back.",
+    ),
     "deadlock": Check(
         "critical", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
         "These tasks wait until one of them times out. Releasing one lock frees the others; its holder's "
@@ -80,6 +100,19 @@ CHECKS: Mapping[str, Check] = {
         "The other nodes take over its work, with less capacity to spare. Start it again unless it was "
         "replaced.",
     ),
+    "replica_lost": Check(
+        "warning", "maps", "coterie maps forget TARGET {0}",
+        "It may hold writes that no other node has, and the others keep tombstones for it. Bring it back "
+        "with its disk if you can. Forget it only if it is gone for good.",
+    ),
+    "replica_lag": Check(
+        "warning", "maps", "coterie maps TARGET {0}",
+        "Reads there are stale, and causal sessions that move there have to wait. Check its network.",
+    ),
+    "under_replicated": Check(
+        "warning", "maps", "coterie maps TARGET {0}",
+        "These keys survive fewer lost disks than you declared, and quorums may fail. Start more nodes.",
+    ),
     "certificate": Check(
         "warning", "security", "coterie ca issue TARGET {0}",
         "Once it expires, the other nodes refuse this one. Make sure that a node with the CA's file runs, "
@@ -94,11 +127,11 @@ CHECKS: Mapping[str, Check] = {
         "These events stay unhandled until you replay them. Other events are not held up.",
     ),
     "reminders_failing": Check(
-        "warning", "services", "coterie actors reminders TARGET --failing",
+        "warning", "actors", "coterie actors reminders TARGET --failing",
         "They are retried at least every five minutes, until they succeed or you cancel them.",
     ),
     "hot_actor": Check(
-        "warning", "services", "coterie actors TARGET",
+        "warning", "actors", "coterie actors TARGET",
         "An actor handles one message at a time, so more nodes do not help. Spread its work over more keys.",
     ),
     "lag": Check(

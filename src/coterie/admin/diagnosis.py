@@ -23,8 +23,9 @@ from ..workflows.records import Head
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
 from .indexes import IndexSummary
+from .replicas import Replication
 from .splits import SplitSummary
-from .text import counted, span
+from .text import counted, listed, span
 
 __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
 
@@ -76,6 +77,7 @@ class Facts:
     """The group and the error of each, by topic."""
     groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
     """Each group with its topic, and by how many events its lag grew between two looks."""
+    replication: Replication | None = None
     unread: dict[str, str] = field(default_factory=dict)
     """What could not be read, and why."""
 
@@ -112,11 +114,11 @@ def diagnose(facts: Facts) -> list[Finding]:
 
 def _engine(facts: Facts) -> Iterator[Finding]:
     if cut := {m.name: health.probe.engine for m, health in facts.health.items() if health.probe.engine}:
-        summary = f"{_listed(cut)} cannot reach the engine: {cut[min(cut)]}"
+        summary = f"{listed(cut)} cannot reach the engine: {cut[min(cut)]}"
         yield finding("engine_unreachable", summary, *sorted(cut))
     if facts.unread:
         yield finding(
-            "unchecked", f"The doctor could not read {_listed(facts.unread)}: {min(facts.unread.values())}"
+            "unchecked", f"The doctor could not read {listed(facts.unread)}: {min(facts.unread.values())}"
         )
     for engine, durability in facts.engines.items():
         if durability < Durability.POWER_LOSS:
@@ -130,7 +132,7 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
     if not facts.members:
         yield finding("no_nodes", "No node is running")
     elif silent:
-        summary = f"There is no answer from {_listed(silent)}: {silent[min(silent)]}"
+        summary = f"There is no answer from {listed(silent)}: {silent[min(silent)]}"
         yield finding("node_silent" if facts.nodes else "all_silent", summary, *silent)
     views = {m.name: view for m, node in facts.nodes.items() if (view := node.detection) is not None}
     for member, node in facts.nodes.items():
@@ -138,12 +140,12 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
         if reasons := [each for each in node.reasons if "draining" not in each]:
             yield finding("node_not_ready", f"{name} is not ready: {'; '.join(reasons)}", name)
         if cut := [other.name for other, health in facts.health.items() if member.id in health.probe.peers]:
-            yield finding("partition", f"{_listed(cut)} cannot reach {name} at {member.address}", name)
+            yield finding("partition", f"{listed(cut)} cannot reach {name} at {member.address}", name)
         elif member.unreachable:
             summary = f"Other hosts cannot reach {name} at {member.address}: {member.unreachable}"
             yield finding("partition", summary, name)
         elif doubters := [other for other, view in views.items() if member.id in view.suspects]:
-            yield finding("node_suspected", f"{name} answers, but is suspected by {_listed(doubters)}", name)
+            yield finding("node_suspected", f"{name} answers, but is suspected by {listed(doubters)}", name)
 
 
 def _deaths(facts: Facts) -> Iterator[Finding]:
@@ -183,7 +185,7 @@ def _versions(facts: Facts) -> Iterator[Finding]:
         if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_S:
             names = [member.name for member in oldest]
             summary = f"Nodes have run different versions of {part} for {span(mixed_s)}"
-            yield finding("mixed_versions", f"{summary}; the earlier one is on {_listed(names)}", *names)
+            yield finding("mixed_versions", f"{summary}; the earlier one is on {listed(names)}", *names)
             return
 
 
@@ -210,7 +212,7 @@ def _policies(facts: Facts) -> Iterator[Finding]:
                 if event.kind is kind and event.target in addresses:
                     nodes[event.name].add(member.name)
         for name in sorted(nodes):
-            yield finding(check, summary.format(name, _listed(nodes[name])), name)
+            yield finding(check, summary.format(name, listed(nodes[name])), name)
 
 
 def _locks(facts: Facts) -> Iterator[Finding]:
@@ -276,7 +278,7 @@ def _transactions(facts: Facts) -> Iterator[Finding]:
         if each.error or facts.now - each.began >= _IN_DOUBT_S:
             summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
             yield finding(
-                "in_doubt", f"{summary}: {each.error or f'it involves {_listed(each.branches)}'}", id_
+                "in_doubt", f"{summary}: {each.error or f'it involves {listed(each.branches)}'}", id_
             )
 
 
@@ -297,6 +299,31 @@ def _indexes(facts: Facts) -> Iterator[Finding]:
             yield finding("index_not_ready", summary, each.map)
 
 
+def _replicas(facts: Facts) -> Iterator[Finding]:
+    if facts.replication is None:
+        return
+    up = {node.name for node in facts.replication.nodes if node.state == "up"}
+    for node in facts.replication.nodes:
+        if node.refusal:
+            yield finding(
+                "replica_failing", f"{node.name} does not accept changes: {node.refusal}", node.name
+            )
+        elif node.state == "unreachable" and node.silent_s >= LAG_S:
+            yield finding(
+                "replica_lost",
+                f"The replica {node.name} has not answered for {span(node.silent_s)}",
+                node.name,
+            )
+    for each in facts.replication.maps if up else ():
+        slowest = max((c for c in each.copies if c.node in up), key=lambda copy: copy.lag_s, default=None)
+        if slowest is not None and slowest.lag_s >= LAG_S:
+            behind = f"{counted(slowest.behind or 0, 'change')} and {span(slowest.lag_s)} behind"
+            yield finding("replica_lag", f"{slowest.node} is {behind} on the map {each.name}", each.name)
+        if each.available < each.replicas:
+            summary = f"Some keys of {each.name} have {each.available} of their {each.replicas} replicas"
+            yield finding("under_replicated" if each.available else "keys_unavailable", summary, each.name)
+
+
 def _logs(facts: Facts) -> Iterator[Finding]:
     # Steps, handlers and jobs are retried, and have findings of their own if that does not help.
     covered = {"coterie.workflows", "coterie.topics", "coterie.coordination"}
@@ -307,21 +334,14 @@ def _logs(facts: Facts) -> Iterator[Finding]:
     if dropped := {
         m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
     }:
-        summary = f"{_listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
+        summary = f"{listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
         yield finding("logs_dropped", summary, *sorted(dropped))
 
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
-    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies),
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas),
     *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _indexes, _logs),
 )
-
-
-def _listed(names: Iterable[str]) -> str:
-    *first, last = sorted(names)
-    if len(first) > 3:
-        first, last = first[:3], f"{len(first) - 2} more"
-    return f"{', '.join(first)} and {last}" if first else last
 
 
 def _at_least(count: int, noun: str) -> str:

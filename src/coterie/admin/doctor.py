@@ -28,6 +28,7 @@ from .facts import NodeFacts
 from .indexes import indexes
 from .logs import errors
 from .registry import query
+from .replicas import replication
 from .splits import splits
 
 __all__ = ["Diagnosis", "doctor", "gather"]
@@ -71,6 +72,7 @@ async def gather(runtime: Runtime) -> Facts:
     await asyncio.gather(
         *(_health(runtime, facts, member) for member in facts.members),
         _nodes(runtime, facts),
+        _replicas(runtime, facts),
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         read("indexes", _indexes(runtime, facts)),
@@ -86,6 +88,10 @@ async def _nodes(runtime: Runtime, facts: Facts) -> None:
         ask_all(runtime, "facts", NodeFacts, members=facts.members), errors(runtime, since_s=RECENT_S)
     )
     facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
+
+
+async def _replicas(runtime: Runtime, facts: Facts) -> None:
+    facts.replication = await replication(runtime, count=False)
 
 
 async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:

@@ -1,4 +1,4 @@
-"""Strong maps: list them, page through their entries, and change one."""
+"""Maps: list them, page through their entries, and change one."""
 
 from __future__ import annotations
 
@@ -6,15 +6,26 @@ from typing import Any
 
 import msgspec
 
-from ..codec import type_name
+from ..codec import codec_for, type_name
 from ..errors import InvalidArgument
+from ..replication.maps import MergedMap
 from ..runtime import Runtime
 from ..state import StrongMap
 from .cluster import ask_all
 from .registry import action, find, query
 from .values import Limit, for_tenant, json_of, shown
 
-__all__ = ["Entries", "MapEntry", "MapSummary", "delete_entry", "find_map", "maps", "put_entry", "scan_map"]
+__all__ = [
+    "Entries",
+    "MapEntry",
+    "MapSummary",
+    "delete_entry",
+    "find_any_map",
+    "find_map",
+    "maps",
+    "put_entry",
+    "scan_map",
+]
 
 
 class MapSummary(msgspec.Struct, frozen=True):
@@ -24,6 +35,9 @@ class MapSummary(msgspec.Struct, frozen=True):
     type: str
     encrypted: bool
     per_tenant: bool
+    consistency: str
+    replicas: int
+    """As declared: 0 for a strong map, and for one that is on every node."""
 
 
 class MapEntry(msgspec.Struct, frozen=True):
@@ -41,17 +55,37 @@ class Entries(msgspec.Struct, frozen=True):
     more: bool
 
 
-def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
+def find_any_map(runtime: Runtime, name: str) -> StrongMap[Any] | MergedMap[Any]:
     """Return the map called `name`, or raise `InvalidArgument`."""
-    return find("map", name, runtime.app.declared(StrongMap))
+    return find("map", name, _declared(runtime))
+
+
+def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
+    """Return the strong map called `name`, or raise `InvalidArgument`."""
+    if isinstance(found := find_any_map(runtime, name), MergedMap):
+        raise InvalidArgument(
+            f"this needs a strong map, but {name} is {found.consistency}",
+            hint="only strong maps have versions, expiry and indexes",
+        )
+    return found
+
+
+def _declared(runtime: Runtime) -> dict[str, StrongMap[Any] | MergedMap[Any]]:
+    return {**runtime.app.declared(StrongMap), **runtime.app.declared(MergedMap)}
 
 
 @query("map list")
 async def maps(runtime: Runtime) -> list[MapSummary]:
     """Return the maps that the app declares."""
     return [
-        MapSummary(name, type_name(each.type), each.encrypt is not None, each.per_tenant)
-        for name, each in sorted(runtime.app.declared(StrongMap).items())
+        MapSummary(
+            name,
+            type_name(each.type),
+            each.encrypt is not None,
+            each.per_tenant,
+            *((each.consistency, each.replicas) if isinstance(each, MergedMap) else ("strong", 0)),
+        )
+        for name, each in sorted(_declared(runtime).items())
     ]
 
 
@@ -98,12 +132,15 @@ async def put_entry(
     tenant: str | None = None,
 ) -> int:
     """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
-    found = find_map(runtime, name)
+    found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
     try:
-        new = found.codec.decode_json(value)
+        new = codec_for(found.type).decode_json(value)
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error.message}") from error
     with for_tenant(tenant):
+        if isinstance(found, MergedMap):
+            await found.put(key, new)
+            return 0
         version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
         await _tell_actors(runtime, name, key)
     return version
@@ -115,6 +152,9 @@ async def delete_entry(
 ) -> None:
     """Delete an entry if it exists. With `expect`, raise `Conflict` at any other version."""
     with for_tenant(tenant):
+        if isinstance(found := find_any_map(runtime, name), MergedMap) and expect is None:
+            await found.delete(key)
+            return
         await find_map(runtime, name).delete(key, expect=expect)
         await _tell_actors(runtime, name, key)
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
-__all__ = ["counted", "moment", "span"]
+__all__ = ["counted", "listed", "moment", "span"]
 
 
 def moment(seconds: float) -> str:
@@ -22,6 +23,14 @@ def span(seconds: float) -> str:
     if seconds < 7200:
         return f"{seconds / 60:.0f} min"
     return f"{seconds / 3600:.0f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.0f} d"
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return `a, b and c`, or `a, b, c and 4 more`. There must be at least one name."""
+    *first, last = sorted(names)
+    if len(first) > 3:
+        first, last = first[:3], f"{len(first) - 2} more"
+    return f"{', '.join(first)} and {last}" if first else last
 
 
 def counted(count: int, noun: str) -> str:

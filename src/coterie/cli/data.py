@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -11,10 +12,12 @@ from typing import Any
 
 import click
 
+from ..admin.text import counted
 from ..errors import InvalidArgument
 from ..node import NodeConfig
 from ..node.data import Difference, EngineData, Source, compare, export_data, import_data, open_data
 from ..node.data_file import DataFile
+from .data_replicas import compare_replicas, importing_replica, local_replicas
 from .options import (
     SOURCE_VARIABLE,
     Command,
@@ -32,6 +35,7 @@ from .output import echo, print_json
 __all__ = ["command"]
 
 _source = click.argument("source", metavar="FILE|URL", envvar=SOURCE_VARIABLE)
+_engine_only = click.option("--engine-only", is_flag=True, help="Leave out eventual and causal maps.")
 
 
 @click.group("data", cls=Group)
@@ -39,7 +43,8 @@ def command() -> None:
     """Move the data of an app to another engine, or keep it in a file.
 
     That is all that its maps, sequences, schedules and configurations hold, the replies of idempotent calls,
-    and topics. Locks and memberships end with the nodes that hold them.
+    and topics. Locks and memberships end with the nodes that hold them. Eventual and causal maps are not
+    in the engine: they go between a file and the nodes' folder, --data.
     """
 
 
@@ -53,9 +58,10 @@ def command() -> None:
 )
 @target
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@_engine_only
 @engine_options
 @as_json
-def export(target: str, file: Path, json_: bool, **options: Any) -> None:
+def export(target: str, file: Path, engine_only: bool, json_: bool, **options: Any) -> None:
     """Write the data of TARGET to a new FILE, and check that the two are the same.
 
     Stop the nodes before, so that no transaction is in the file by half. An export that was interrupted goes
@@ -66,7 +72,11 @@ def export(target: str, file: Path, json_: bool, **options: Any) -> None:
     async def body() -> Difference:
         async with open_data(app.name, config, source=True) as data:
             await audit_command(data.store, app.name)
-            return await export_data(data, file, _Progress("exported"))
+            if engine_only or "replication" not in app.features:
+                return await export_data(data, file, _Progress("exported"))
+            async with local_replicas(app, config) as merged:
+                found = await export_data(data, file, _Progress("exported"), merged.records())
+                return dataclasses.replace(found, keys=len(merged))
 
     _print(run_async(body()), f"exported to {file}", json_=json_)
 
@@ -87,9 +97,12 @@ def export(target: str, file: Path, json_: bool, **options: Any) -> None:
 @_source
 @click.option("--running", is_flag=True, help="Nodes still use the source. Import once more without this.")
 @click.option("--replace", is_flag=True, help="Delete other data of TARGET that the engine has.")
+@_engine_only
 @engine_options
 @as_json
-def import_(target: str, source: str, running: bool, replace: bool, json_: bool, **options: Any) -> None:
+def import_(
+    target: str, source: str, running: bool, replace: bool, engine_only: bool, json_: bool, **options: Any
+) -> None:
     """Bring the data of TARGET from a file, or from the engine at a URL, to the engine of --engine.
 
     In the end all of it has been read again and compared. Until then no node starts on the engine. An import
@@ -103,7 +116,17 @@ def import_(target: str, source: str, running: bool, replace: bool, json_: bool,
         raise InvalidArgument("the source is the engine itself", hint="name another one with --engine URL")
 
     async def body() -> Difference:
-        async with _open(source, app.name, config) as data, open_data(app.name, config) as engine:
+        async with _open(source, app.name, config) as data:
+            if engine_only or not isinstance(data, DataFile) or not data.has_replica:
+                return await into_engine(data)
+            async with importing_replica(app, config, data, replace=replace) as keys:
+                return dataclasses.replace(await into_engine(data), keys=keys)
+
+    async def into_engine(data: Source) -> Difference:
+        async with open_data(app.name, config) as engine:
+            if _only_replica(data):
+                await audit_command(engine.store, app.name)
+                return Difference()
             if isinstance(data, EngineData):
                 await audit_command(data.store, app.name)
             found = await import_data(
@@ -129,9 +152,10 @@ def import_(target: str, source: str, running: bool, replace: bool, json_: bool,
 )
 @target
 @_source
+@_engine_only
 @engine_options
 @as_json
-def compare_(target: str, source: str, json_: bool, **options: Any) -> None:
+def compare_(target: str, source: str, engine_only: bool, json_: bool, **options: Any) -> None:
     """Say how the data of TARGET differs from a file, or from the engine at a URL; exit with 1 if it does.
 
     A file is checked first. Nothing is changed.
@@ -143,7 +167,14 @@ def compare_(target: str, source: str, json_: bool, **options: Any) -> None:
             _open(source, app.name, config) as data,
             open_data(app.name, config, reading=True) as engine,
         ):
-            return await compare(data, engine, _Progress("compared"))
+            found = (
+                Difference() if _only_replica(data) else await compare(data, engine, _Progress("compared"))
+            )
+            if isinstance(data, DataFile) and data.has_replica and not engine_only:
+                found.keys, missing, extra = await compare_replicas(app, config, data)
+                found.missing += missing
+                found.extra += extra
+            return found
 
     found = run_async(body())
     words = (
@@ -165,6 +196,11 @@ async def _open(source: str, app: str, config: NodeConfig) -> AsyncIterator[Sour
         yield data
 
 
+def _only_replica(data: Source) -> bool:
+    """Return whether `data` says nothing about the engine, like a file of `coterie maps backup`."""
+    return isinstance(data, DataFile) and not (data.end.entries or data.end.records)
+
+
 class _Progress:
     """Prints every few seconds how far a command is, for people."""
 
@@ -180,12 +216,14 @@ class _Progress:
 
 def _amount(found: Difference) -> str:
     entries = "1 entry" if found.entries == 1 else f"{found.entries:,} entries"
-    return f"{entries} and {found.records:,} records" if found.records else entries
+    parts = [entries] if found.entries or not found.keys else []
+    parts += [f"{found.records:,} records"] * bool(found.records)
+    return " and ".join(parts + [counted(found.keys, "replicated key")] * bool(found.keys))
 
 
 def _print(found: Difference, words: str, *, json_: bool) -> None:
     if json_:
-        names = ("entries", "records", "missing", "extra")
+        names = ("entries", "records", "missing", "extra", *["keys"] * bool(found.keys))
         print_json({name: getattr(found, name) for name in names})
     else:
         echo(f"{_amount(found)}: {words}")

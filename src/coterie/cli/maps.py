@@ -1,18 +1,24 @@
-"""`coterie map`: read and write strong maps from the shell."""
+"""`coterie map`: read and write maps from the shell."""
 
 from __future__ import annotations
 
 import json
 import sys
+import time
+from contextlib import aclosing
 from typing import Any
 
 import click
 
 from ..admin.indexes import drop_index, indexes, reindex
-from ..admin.maps import delete_entry, find_map, maps, put_entry, scan_map
+from ..admin.maps import delete_entry, find_any_map, maps, put_entry
+from ..admin.values import json_of
+from ..codec import codec_for
 from ..errors import NotFound
+from ..replication.maps import MergedMap
 from ..runtime import Runtime
 from ..state.counters import StrongCounter
+from ..state.maps import Item
 from .options import (
     Command,
     Group,
@@ -25,16 +31,17 @@ from .options import (
     tenant,
     with_runtime,
 )
-from .output import print_json, print_table
+from .output import echo, json_line, print_json, print_table, visible
 
-__all__ = ["command"]
+__all__ = ["command", "watch"]
 
 
 @click.group("map", cls=Group)
 def command() -> None:
-    """Read and write the strong maps of an app.
+    """Read, write and watch the maps of an app.
 
-    Values are JSON of the map's type.
+    Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions;
+    `coterie maps` shows their replicas.
     """
 
 
@@ -49,8 +56,11 @@ def list_(target: str, json_: bool, **options: Any) -> None:
     if json_:
         print_json({"maps": found})
     else:
-        rows = [(each.name, each.type, "yes" * each.encrypted, "yes" * each.per_tenant) for each in found]
-        print_table(("map", "type", "encrypted", "per tenant"), rows)
+        rows = [
+            (each.name, each.consistency, each.type, "yes" * each.encrypted, "yes" * each.per_tenant)
+            for each in found
+        ]
+        print_table(("map", "consistency", "type", "encrypted", "per tenant"), rows)
 
 
 @command.command("get", cls=Command, epilog=epilog("coterie map get examples/shop.py stock tea"))
@@ -61,19 +71,28 @@ def list_(target: str, json_: bool, **options: Any) -> None:
 @engine_options
 @as_json
 def get(target: str, name: str, key: str, json_: bool, **options: Any) -> None:
-    """Print the value of KEY in the map NAME; exit with 1 if it is absent."""
+    """Print the value of KEY in the map NAME; exit with 1 if a strong map does not have it."""
     app, config, _ = load(target, options)
     if (counter := app.declared(StrongCounter).get(name)) is not None:
         total = with_runtime(app, config, lambda _: counter.get(key))
         print_json({"key": key, "value": total} if json_ else total)
         return
-    item = with_runtime(
-        app, config, lambda runtime: find_map(runtime, name).get_item(key), empty=lambda item: item is None
-    )
+
+    async def read(runtime: Runtime) -> Item[Any] | None:
+        found = find_any_map(runtime, name)
+        item = (
+            Item(key, await found.get(key), 0) if isinstance(found, MergedMap) else await found.get_item(key)
+        )
+        return None if item is None else Item(key, _plain(found.type, item.value), item.version)
+
+    item = with_runtime(app, config, read, empty=lambda item: item is None)
     if item is None:
         raise NotFound(f"{name}[{key!r}] is absent")
-    value = json.loads(app.maps[name].codec.encode_json(item.value))
-    print_json({"key": key, "value": value, "version": item.version} if json_ else value)
+    print_json({"key": key, "value": item.value, "version": item.version} if json_ else item.value)
+
+
+def _plain(tp: object, value: object) -> object:
+    return json.loads(json_of(codec_for(tp), value))
 
 
 @command.command(
@@ -112,7 +131,8 @@ def put(
     version = with_runtime(
         app, config, lambda runtime: put_entry(runtime, name, key, text, expect=expect, ttl_s=ttl)
     )
-    print_json({"key": key, "version": version} if json_ else version)
+    if json_ or version:
+        print_json({"key": key, "version": version} if json_ else version)
 
 
 @command.command("delete", cls=Command, epilog=epilog("coterie map delete examples/shop.py stock tea"))
@@ -152,21 +172,55 @@ def scan(target: str, name: str, prefix: str, limit: int | None, json_: bool, **
     rows: list[tuple[str, ...]] = []
 
     async def read(runtime: Runtime) -> str:
-        last, left, more = "", limit or sys.maxsize, True
-        while more and left:
-            page = await scan_map(runtime, name, prefix=prefix, after=last, limit=min(left, 500))
-            left, more = left - len(page.entries), page.more
-            for each in page.entries:
-                last, value = each.key, str(each.value)
+        found, last = find_any_map(runtime, name), ""
+        async with aclosing(found.scan(prefix, limit=limit)) as items:
+            async for each in items:
+                last, value = each.key, json_of(codec_for(found.type), each.value)
                 if json_:
                     print_json({"key": each.key, "value": json.loads(value), "version": each.version})
                 else:
-                    rows.append((each.key, value, str(each.version)))
+                    rows.append((each.key, value, str(each.version or "-")))
         return last
 
     with_runtime(app, config, read, empty=lambda last: not last)
     if not json_:
         print_table(("key", "value", "version"), rows)
+
+
+@command.command(
+    "watch",
+    cls=Command,
+    epilog=epilog(
+        "coterie map watch shop.py carts", "coterie map watch shop.py carts --prefix ada --new --json"
+    ),
+)
+@target
+@click.argument("name")
+@click.option("--prefix", default="", help="Only keys that start with this.")
+@click.option("--new", is_flag=True, help="Leave out the entries that exist already.")
+@click.option("--limit", type=click.IntRange(1), help="Stop after so many lines.")
+@tenant
+@engine_options
+@as_json
+def watch(
+    target: str, name: str, prefix: str, new: bool, limit: int | None, json_: bool, **options: Any
+) -> None:
+    """Print the entries of the map NAME, and then each change until Ctrl-C."""
+    app, config, _ = load(target, options)
+
+    async def follow(runtime: Runtime) -> None:
+        found = find_any_map(runtime, name)
+        async with aclosing(found.watch(prefix, initial=not new)) as changes:
+            for _ in range(limit or sys.maxsize):
+                change = await anext(changes)
+                value = None if change.deleted else _plain(found.type, change.value)
+                if json_:
+                    print_json({"key": change.key, "value": value, "deleted": change.deleted})
+                else:
+                    text = click.style("deleted", fg="red") if change.deleted else visible(json_line(value))
+                    echo(f"{click.style(time.strftime('%X'), dim=True)}  {visible(change.key)}  {text}")
+
+    with_runtime(app, config, follow)
 
 
 @command.command("indexes", cls=Command, epilog=epilog("coterie map indexes examples/shop.py"))

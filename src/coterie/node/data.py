@@ -26,7 +26,7 @@ from ..ports.store import Commit, Entry, Put
 from ..runtime import Block, NodeConfig, Retention
 from ..runtime.store_urls import main_url
 from .blocks import blocks_of
-from .data_file import DataFile, Item, Partition, Writer, differences
+from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import has_splits, open_engine, open_engines
 from .moved import Ends, Move, move_key, read_move, serve_moved, write_move
 from .moved_log import MovedLog, copied, original
@@ -55,6 +55,8 @@ class Difference:
     """Entries and records that the engine has not, or not as the source has them."""
     extra: int = 0
     """Entries and topics that the source has not."""
+    keys: int = 0
+    """Keys of eventual and causal maps."""
 
     def __bool__(self) -> bool:
         return bool(self.missing or self.extra)
@@ -199,13 +201,15 @@ async def _open_any_format(url: str, *, clock: Clock, entropy: Entropy) -> Engin
     return await open_engine(url, clock=clock, entropy=entropy)
 
 
-async def export_data(data: EngineData, path: Path, progress: Progress = _ignore) -> Difference:
+async def export_data(
+    data: EngineData, path: Path, progress: Progress = _ignore, replica: Iterable[tuple[str, bytes]] = ()
+) -> Difference:
     """Write the data to a file that must not exist, and compare the two; return how much it is.
 
-    Nodes must not run. An export that was interrupted resumes where it stopped.
+    Nodes must not run. An export that was interrupted resumes where it stopped. `replica` has the records
+    of the eventual and causal maps.
     """
-    if path.exists():
-        raise AlreadyExists(f"there is a file {path} already", hint="name another one, or delete it")
+    check_new(path)
     await _check_unused(data, data.name)
     part = path.with_name(path.name + ".part")
     writer = Writer(part, data.app)
@@ -216,10 +220,11 @@ async def export_data(data: EngineData, path: Path, progress: Progress = _ignore
         async for each in data.records():
             writer.add(each)
             progress(Difference(writer.entries, writer.records))
+        replicated = writer.add_replica(replica)
         writer.finish(await data.version())
     finally:
         writer.close()
-    if not (writer.entries or writer.records):
+    if not (writer.entries or writer.records or replicated):
         part.unlink()
         raise NotFound(
             f"{data.name} has no data of the app {data.app!r}", hint="name its engine: --engine URL"

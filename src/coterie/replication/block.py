@@ -20,11 +20,13 @@ from ..membership import Member, MembershipBlock
 from ..repeats import Repeats
 from ..runtime import Block, Runtime
 from ..runtime.tenancy import tenant_prefix
+from ..telemetry import Family
 from .access import Access
 from .causal import CausalAccess
 from .directories import Orphans, open_storage
 from .frontier import Frontier
 from .garbage import COLLECT_S, Collector
+from .inspection import Inspector
 from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import Counters, Messenger
@@ -35,10 +37,12 @@ from .skew import CheckedClock
 from .storage import Storage, family_of
 from .sync import Synchronizer, exchange_rosters
 
-__all__ = ["ReplicationBlock"]
+__all__ = ["ReplicationBlock", "families_of", "read_roster"]
 
 _log = logging.getLogger("coterie.replication")
-_read_roster = record_decoder(tuple[str, list[Replica]], "the roster of replicas")
+read_roster: Callable[[bytes], tuple[str, list[Replica]]] = record_decoder(
+    tuple[str, list[Replica]], "the roster of replicas"
+)
 
 REPLACE_AFTER_S = 300.0
 """After this long without a sign of a node, others rebuild its partitions."""
@@ -74,6 +78,7 @@ class ReplicationBlock(Block):
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._time = asyncio.get_running_loop().time
         self._seed = runtime.name
+        self._inspector: Inspector | None = None
         self._refreshed_at = self._started_at = float("-inf")
         self._members: dict[str, Member] = {}  # At the last refresh.
         self._refreshing = asyncio.Lock()
@@ -87,7 +92,7 @@ class ReplicationBlock(Block):
         self.runtime.bindings.update(dict.fromkeys(causal, self._causal))
         if not self.runtime.node or not self.maps:
             return
-        storage = self.storage = await open_storage(self.runtime, _families(self.maps.values()))
+        storage = self.storage = await open_storage(self.runtime, families_of(self.maps.values()))
         storage.now = self.clock.now
         self._load_roster(storage)
         logs = [name for each in self.maps.values() for name in each.logs]
@@ -95,11 +100,13 @@ class ReplicationBlock(Block):
         self.local = LocalReplica(self.sync, self.roster, self.counters)
         server = ReplicaServer(self.local, self.messenger, storage.new_writer)
         self._collector = Collector(self, storage, self.sync, server.finish_loans)
+        self._inspector = Inspector(self, storage, self.sync, self._background)
         await self._meet(self._strangers())
         running = [each for each in self.roster.records.values() if each.id in self._membership.view.members]
         for record in running:
             self._check_layout(record, f"the node {record.name}")
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
+        await Orphans(self.runtime, storage).adopt()  # The first reads must see what was imported.
         if causal:
             self._causal.host(frontier := Frontier(self, self.sync))
             await frontier.introduce(self._seed)
@@ -107,7 +114,7 @@ class ReplicationBlock(Block):
     def _load_roster(self, storage: Storage) -> None:
         if "roster" not in storage.meta:
             return
-        name, records = _read_roster(storage.meta["roster"])
+        name, records = read_roster(storage.meta["roster"])
         self.roster.merge(records)
         former = next(record for record in records if record.name == name)
         self._check_layout(former, str(storage.directory))
@@ -318,6 +325,12 @@ class ReplicationBlock(Block):
         owned = [log for each in self.maps.values() for log in each.logs if roster.me in roster.owners(log)]
         return sync is not None and not all(list(map(sync.serves, owned)))
 
+    def status(self) -> Mapping[str, Any]:
+        return {} if self._inspector is None else self._inspector.status()
+
+    def collect(self) -> Iterable[Family]:
+        return () if self._inspector is None else self._inspector.collect()
+
     def not_ready(self) -> Iterable[str]:
         if self._time() < self._started_at + _CATCH_UP_S:
             if self._behind():
@@ -370,7 +383,8 @@ def _layout(replicas: int) -> str:
     return "eventual with replicas=N" if replicas else "eventual on every node"
 
 
-def _families(maps: Iterable[MergedMap[Any]]) -> dict[str, EncryptionKeys | None]:
+def families_of(maps: Iterable[MergedMap[Any]]) -> dict[str, EncryptionKeys | None]:
+    """Return the encryption keys of each family of logs, as `Storage` takes them."""
     families: dict[str, EncryptionKeys | None] = {}
     for each in maps:
         if families.setdefault(family_of(each.logs[0]), each.encrypt) is not each.encrypt:

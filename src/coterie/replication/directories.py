@@ -13,8 +13,10 @@ from ..runtime import NodeConfig, Runtime
 from .schema import check_stored
 from .storage import Storage, is_in_use
 
-__all__ = ["Orphans", "open_storage", "replicas_directory"]
+__all__ = ["IMPORTED", "Orphans", "open_storage", "replicas_directory"]
 
+IMPORTED = "imported+"
+"""What the directory of a restored backup starts with. No node has such a name."""
 _log = logging.getLogger("coterie.replication")
 
 
@@ -60,7 +62,8 @@ class Orphans:
         self._unused = dict(self._find())
         for directory, files in self._unused.items():
             key = f"adopted/{directory.name}"
-            if before.get(directory) == files and storage.meta.get(key) != files:
+            settled = before.get(directory) == files or directory.name.startswith(IMPORTED)
+            if settled and storage.meta.get(key) != files:
                 await self._merge(directory)
                 await storage.put_meta(key, files)
 

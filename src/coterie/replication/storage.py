@@ -171,12 +171,13 @@ class Storage:
             replaced = self.key_ids - current
             await self.flush()  # The last record of a cancelled join must not part from its rows.
             try:
-                await self.journal.checkpoint(self._capture)
+                await self.journal.checkpoint(self.capture)
             except OSError as error:
                 raise Unavailable(f"no checkpoint can be written to {self.directory}: {error}") from error
             self.key_ids -= replaced
 
-    def _capture(self) -> Iterator[Record]:
+    def capture(self) -> Iterator[Record]:
+        """Return records that restore the state of this moment."""
         meta = [(_META + key, value) for key, value in self.meta.items()]
         logs = [(name, log.checkpoint()) for name, log in self.logs.items() if log.seen]
         records = (self._encrypted(name, record) for name, records in logs for record in records)

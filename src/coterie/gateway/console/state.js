@@ -26,17 +26,20 @@ import {
 const PAGE = 50;
 const MAX_LOCKS = 200;
 
+/** @param {MapSummary} map */
+const isStrong = (map) => map.consistency === "strong";
+
 export function state() {
   const maps = live("maps", {}, { everyS: 60 });
-  const chosen = maps.data?.find(({ name }) => name === param("map"));
-  const empty = prose("This app has no maps. Declare one with `app.map`.");
+  const chosen = maps.data?.find((map) => isStrong(map) && map.name === param("map"));
+  const empty = prose("This app has no strong maps. Declare one with `app.map`.");
   return [
     loaded(live("locks", {}, { holdWhile: "tbody:hover" }), (found) => [story(found), lockPanel(found)]),
     panel(
-      "Maps",
+      "Strong maps",
       { columns: 5 },
       loaded(maps, (all) =>
-        table(all, { key: ({ name }) => name, current: chosen?.name, empty }, [
+        table(all.filter(isStrong), { key: ({ name }) => name, current: chosen?.name, empty }, [
           ["Map", ({ name }) => pick({ map: name, prefix: "", after: "" }, name), "wrap"],
           [
             "Values",

@@ -1,9 +1,11 @@
-// The views, in the order of the menu and of the keys 1 to 9 and 0.
+// The views, in the order of the menu. The keys 1 to 9 and 0 open the first ten.
 
+import { actors } from "./actors.js";
 import { chaos } from "./chaos.js";
 import { config } from "./config.js";
 import { errors } from "./errors.js";
 import { jobs } from "./jobs.js";
+import { maps } from "./maps.js";
 import { overview } from "./overview.js";
 import { services } from "./services.js";
 import { about } from "./session.js";
@@ -19,6 +21,8 @@ export const VIEWS = [
   { name: "topics", title: "Topics", draw: topics },
   { name: "services", title: "Services", draw: services },
   { name: "state", title: "State and locks", draw: state },
+  { name: "maps", title: "Maps", draw: maps },
+  { name: "actors", title: "Actors", draw: actors },
   { name: "jobs", title: "Jobs", draw: jobs },
   { name: "config", title: "Configuration", draw: config },
   { name: "errors", title: "Errors", draw: errors },
