@@ -225,10 +225,10 @@ class Inspector:
             ),
         ):
             yield gauge(f"coterie_replication_{name}", text, value)
-        traffic = {(way,): events.pop(f"bytes_{way}") for way in ("sent", "received")}
-        yield counters(
-            "coterie_replication_bytes_total", "Traffic of the replica.", ("direction",), {**traffic}
-        )
+        traffic: dict[tuple[str, ...], float] = {
+            (way,): events.pop(f"bytes_{way}") for way in ("sent", "received")
+        }
+        yield counters("coterie_replication_bytes_total", "Traffic of the replica.", ("direction",), traffic)
         yield counter("coterie_replication_updates_total", "Writes made at this node.", events.pop("updates"))
         text = "Repairs, hand-offs, failed quorums and refused sessions."
         yield counters(

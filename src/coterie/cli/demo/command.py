@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import select
 import shlex
@@ -56,6 +57,7 @@ def cap(step: bool, fast: bool, json_: bool) -> None:
     The nodes are processes, and the cut stops their TCP connections. Every value shown was read from a node
     over HTTP. The demo checks each answer, and exits with 1 if a promise is broken.
     """
+    logging.getLogger("coterie").setLevel(logging.ERROR)  # The database would warn of the cut.
     try:
         checks = run_async(_Show(step=step, fast=fast, as_json=json_).run())
     except asyncio.CancelledError:
@@ -109,7 +111,7 @@ class _Show:
 
     def _introduce(self) -> None:
         nodes, data = self._cluster.children, self._cluster.data
-        self._footer = [f"Console of {n}  {nodes[n].url}/console/#maps?map=carts" for n in (NODES[0], FAR)]
+        self._footer = [f"Console of {n}  {nodes[n].url}/console/#maps" for n in (NODES[0], FAR)]
         self._footer.append(f"In another shell   coterie maps {TARGET} --data {shlex.quote(data)}")
         if self._as_json:
             facts = {name: {"http": child.url, "pid": child.pid} for name, child in nodes.items()}

@@ -50,12 +50,12 @@ def picture(values: Mapping[str, Mapping[str, Reply]], focus: str, *, cut: bool)
         known = [each.value for each in replies if each and not each.error]
         columns = [_cell(each, known, stacked=name == "comments") for each in replies]
         labels = [Text(consistency, "bold cyan" if name == focus else "bold"), Text(name, "dim")]
-        for row in range(-1, 3 if name == "comments" else 2):
-            label, *cells = (each[row] if 0 <= row < len(each) else Text() for each in (labels, *columns))
+        for row in range(3):
+            label, *cells = (each[row] if row < len(each) else Text() for each in (labels, *columns))
             label.align("left", 14)
             for cell in cells:
                 cell.truncate(_COLUMN + 2, overflow="ellipsis", pad=True)
-            marker = (" ▌ " if name == focus and row >= 0 else "   ", "cyan")
+            marker = (" ▌ " if name == focus and row < len(labels) else "   ", "cyan")
             wall = ("┊     " if cut else "      ", "red")
             lines.append(Text.assemble(marker, label, cells[0], cells[1], wall, cells[2]))
     for line in lines:
