@@ -157,6 +157,10 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
             yield finding("crash_loop", f"{name} has died {count} times within {span(DEATHS_S)}", name)
         elif name in running:
             yield finding("node_restarted", f"{name} died or lost its lease {ago} ago, and is back", name)
+        elif facts.replication and any(e.name == name and e.state == "up" for e in facts.replication.nodes):
+            yield finding(
+                "engine_unreachable", f"{name} lost its lease {ago} ago, but is still running", name
+            )
         else:
             yield finding(
                 "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name

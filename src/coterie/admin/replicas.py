@@ -275,9 +275,7 @@ def _trouble(healths: list[MapHealth], nodes: list[ReplicaNode]) -> tuple[str, s
     if refusing := [each for each in nodes if each.refusal]:
         return f"{refusing[0].name} does not accept changes.", f"The reason: {refusing[0].refusal}."
     if silent := [each.name for each in nodes if each.state == "unreachable"]:
-        detail = (
-            "Writes made there since the last contact are not counted here. They merge once the link is back."
-        )
+        detail = "New writes there are not counted here. They merge once the link is back."
         return f"{listed(silent)} cannot be reached.", detail
     if (cut := max(nodes, key=lambda each: len(each.cannot_reach))).cannot_reach:
         detail = "Both sides keep accepting writes. They merge once the link is back."

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 import msgspec
+from rich.filesize import decimal
 
 from ..admin.registry import find
 from ..admin.replicas import (
@@ -45,7 +46,7 @@ from .options import (
     tenant,
     with_runtime,
 )
-from .output import echo, print_json, print_table, visible
+from .output import echo, on_terminal, print_json, print_table, visible
 
 __all__ = ["command"]
 
@@ -97,10 +98,9 @@ def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
         return
     _print_maps(found.maps)
     if found.nodes:
-        echo("")
         _print_nodes(found, found.maps[0] if name else None)
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
-    echo(f"\n{summary} {visible(found.detail)}".rstrip())
+    echo(f"{summary}\n{visible(found.detail)}".rstrip())
     for each in found.maps:
         if (
             only := "different"
@@ -140,6 +140,8 @@ def _print(rows: list[dict[str, Cell]]) -> None:
     columns = [name for name in max(rows, key=len, default={}) if any(row.get(name) for row in rows)]
     if rows:
         print_table(columns, ([row.get(name, "") for name in columns] for row in rows))
+        if not on_terminal():  # There, a table has a margin of its own.
+            echo("")
 
 
 def _print_maps(maps: list[MapHealth]) -> None:
@@ -181,7 +183,7 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
             if chosen.replicas:
                 row |= {"partitions": _number(copy.partitions), "hints": _number(copy.hints, "yellow")}
         problem = node.refusal or (f"cannot reach {listed(node.cannot_reach)}" if node.cannot_reach else "")
-        disk = "" if chosen or node.disk_bytes is None else f"{node.disk_bytes / 1e6:,.1f} MB"
+        disk = "" if chosen or node.disk_bytes is None else decimal(node.disk_bytes)
         rows.append(row | {"disk": disk, "problem": problem and (problem, "red")})
     _print(rows)
 

@@ -301,7 +301,7 @@ class ReplicationBlock(Block):
 
         Raises `Unavailable` if a replica does not answer, because it might not start without an old key.
         """
-        current = {name: keys.current() for name, keys in _families(self.maps.values()).items() if keys}
+        current = {name: keys.current() for name, keys in families_of(self.maps.values()).items() if keys}
         found: list[tuple[str, bytes]] = []
         hint = "start each node that has a replica, or run `coterie maps forget` for it"
         if current and not await self.replicas():

@@ -65,7 +65,7 @@ function mapTable(all, chosen) {
     ["Changes behind", merged(({ behind }) => figure(behind)), "numeric wide"],
     ["Lag", merged(({ lag_s }) => lag(lag_s)), "numeric wide"],
     ["Conflicts", merged(({ conflicts }) => figure(conflicts)), "numeric wide"],
-    ["Hints", ({ replicas, hints }) => replicas > 0 && figure(hints), "numeric wide"],
+    ["Hints", merged(({ hints }) => figure(hints)), "numeric wide"],
   ]);
 }
 
