@@ -17,6 +17,8 @@ from ..codec import UNREADABLE, record_decoder
 from ..errors import CorruptData
 from .dots import Dot, Positive
 
+__all__ = ["DOT", "STAMP_BYTES", "TOMBSTONE", "after", "check", "field", "head", "names"]
+
 ADD_WINS, REMOVE_WINS, FLAG, REGISTER, MULTI_VALUE, COUNTER = b"a", b"w", b"f", b"r", b"m", b"c"
 TEXT, SEQUENCE = b"t", b"s"
 
