@@ -110,6 +110,7 @@ _ENGINE = (
     click.option("--log", metavar="URL", help="The engine for events, if another than --engine."),
     click.option("--wire", metavar="URL", help="NATS servers that carry the calls between nodes."),
     click.option("--tunnel", metavar="URL", help="NATS servers that carry connections to nodes behind NAT."),
+    click.option("--edge", metavar="URL", help="Be an edge node of the centre at this wss:// URL."),
     click.option("--data", metavar="DIR", help="Where the embedded engine keeps its files."),
     click.option(
         "--cluster-key", metavar="KEY", help="The secret that the nodes share (better: COTERIE_CLUSTER_KEY)."
@@ -131,6 +132,18 @@ _NODE = (
     click.option(
         "--http-token", metavar="TOKEN", help="What HTTP clients must send (better: COTERIE_HTTP_TOKEN)."
     ),
+    click.option("--edge-maps", metavar="NAMES", help="In the centre: the maps that edge nodes may use."),
+    click.option(
+        "--sync",
+        metavar="MAP[=PREFIX]",
+        multiple=True,
+        callback=lambda _context, _option, given: ",".join(given) or None,
+        help="What an edge keeps a copy of. May be repeated.",
+    ),
+    click.option("--sync-every-s", type=float, metavar="SECONDS", help="How long an edge sleeps after a sync."),
+    click.option("--edge-token", metavar="TOKEN", help="An edge's API key (better: COTERIE_EDGE_TOKEN)."),
+    click.option("--edge-ca", metavar="FILE", help="The roots by which an edge verifies the centre."),
+    click.option("--edge-certificate", metavar="FILE", help="An edge's client certificate and its key."),
     click.option("--lease-s", type=float, metavar="SECONDS", help="How long a silent node stays a member."),
     click.option(
         "--gossip-s", type=float, metavar="SECONDS", help="How often nodes ask whether others live; 0: never."

@@ -31,6 +31,7 @@ __all__ = ["command", "serve"]
         "coterie run examples/shop.py",
         "coterie run shop:app --http 127.0.0.1:8080 --name alpha",
         "coterie run shop:app --engine sqlite:////var/lib/shop/shop.db --http off",
+        "coterie run plant.py --edge wss://centre.example --sync hours=hall-7/",
     ),
 )
 @target
@@ -151,7 +152,8 @@ def _sentence(node: Node, event: str, facts: dict[str, Any]) -> str:
     if event == "ready":
         name = click.style(node.name, bold=True)
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"
-        others = f"other nodes: {facts['wire']}, pid {os.getpid()}"
+        peers = f"edge of {node.config.edge}" if node.config.edge else f"other nodes: {facts['wire']}"
+        others = f"{peers}, pid {os.getpid()}"
         console = facts["console"] and f"\nconsole: {click.style(facts['console'], fg='cyan')}"
         return f"{name} is ready: {where}  (data: {facts['engine']}, {others}){console}"
     if event == "draining":

@@ -25,7 +25,7 @@ from ..telemetry.logs import logged_as
 from .access import OPEN_PATHS, Access
 from .backend import Backend
 from .config import GatewayConfig
-from .exchange import JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
+from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
 from .pages import Pages
 from .problems import PROBLEM_HEADERS, Problem, internal_problem, problem_of
@@ -189,6 +189,11 @@ class Gateway:
         check_head(exchange.scope, headers, self._config.max_head_bytes)
         if method is None and exchange.path.startswith(TOPICS):
             await self.topics.answer(exchange, guard, receive)
+            return
+        if method is None and exchange.path == EDGE:
+            from .edges import serve_edge
+
+            await serve_edge(self._runtime, self._access, exchange, guard, receive)
             return
         self._admit(guard)
         if method is None and not exchange.websocket and f"{exchange.path}/".startswith("/console/"):

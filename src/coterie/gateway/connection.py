@@ -19,7 +19,7 @@ from ..background import wait_at_most
 from ..errors import Overloaded
 from ..forks import own_descriptor, return_to_children
 from .app import Gateway
-from .exchange import DRAINS, PEER, TOPICS, ResponseHeaders
+from .exchange import DRAINS, EDGE, PEER, TOPICS, ResponseHeaders
 from .floods import host_of
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
 from .request import Message, Scope
@@ -366,10 +366,12 @@ class _Upgrade(_Request):
         from .websocket import WebSocket
 
         super().__init__(connection, {**scope, "type": "websocket"})
-        self._websocket = WebSocket(head, connection.transport)
+        self._websocket = WebSocket(head, connection.transport, self._news.set if scope["path"] == EDGE else None)
 
     async def receive(self) -> Message:
-        await super().receive()  # It returns once for the empty body, and then when the client has left.
+        await super().receive()  # It returns for the empty body, for each message, and when the client has left.
+        if (message := self._websocket.take()) is not None:
+            return {"type": "websocket.receive", "bytes": message}
         return {"type": "websocket.disconnect" if self._finished else "websocket.connect"}
 
     async def send(self, message: Message) -> None:
@@ -389,7 +391,7 @@ class _Upgrade(_Request):
 
 def _wants_websocket(scope: Scope) -> bool:
     """Return whether a request is the handshake of a WebSocket. Other upgrades are ignored."""
-    if scope["method"] != "GET" or not scope["path"].startswith(TOPICS):
+    if scope["method"] != "GET" or not (scope["path"].startswith(TOPICS) or scope["path"] == EDGE):
         return False
     headers = dict(scope["headers"])
     has_body = b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0"

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "DRAINS",
+    "EDGE",
     "JSON",
     "NDJSON",
     "PEER",
@@ -33,6 +34,7 @@ ResponseHeaders = list[tuple[bytes, bytes]]
 
 JSON: ResponseHeaders = [(b"content-type", b"application/json")]
 TOPICS = "/topics/"
+EDGE = "/edge"
 DRAINS = "coterie.drains"
 """The ASGI extension by which the gateway's own server says that it ends streams when it shuts down."""
 PEER = "coterie.peer"
@@ -47,7 +49,6 @@ class Exchange:
 
     __slots__ = (
         "_lock",
-        "_send",
         "credential",
         "expires",
         "extra",
@@ -58,6 +59,7 @@ class Exchange:
         "principal",
         "root",
         "scope",
+        "send",
         "span",
         "status",
         "stream",
@@ -66,7 +68,7 @@ class Exchange:
     websocket: ClassVar[bool] = False
 
     def __init__(self, scope: Scope, send: Send) -> None:
-        self._send = send
+        self.send: Send = send
         self._lock: asyncio.Lock | None = None
         self.scope: Scope = scope
         self.headers: Headers = dict(scope["headers"])
@@ -92,10 +94,10 @@ class Exchange:
         """Send a whole response."""
         length = [] if status in _WITHOUT_BODY else [(b"content-length", b"%d" % len(body))]
         start = {"type": "http.response.start", "status": status, "headers": headers + self.extra + length}
-        await self._send(start)
+        await self.send(start)
         self.status = status
         # The response to HEAD has the length of the body, but not the body.
-        await self._send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
+        await self.send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
 
     def resume(self, session: Session) -> Session:
         """Continue the client's causal session as `session`. The response gets its new token."""
@@ -130,13 +132,13 @@ class Exchange:
                 ),  # Otherwise some proxies collect items before they pass them on.
                 *self.extra,
             ]
-            await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+            await self.send({"type": "http.response.start", "status": 200, "headers": headers})
             self.status = 200
             self.stream = stream
 
     async def send_part(self, part: bytes, *, more: bool = True) -> None:
         """Send a part of a streamed response. Waits while the client is slow to read."""
-        await self._send({"type": "http.response.body", "body": part, "more_body": more})
+        await self.send({"type": "http.response.body", "body": part, "more_body": more})
 
     async def end_stream(self, problem: bytes = b"") -> None:
         """End a streamed response, with a `problem` in JSON if it has failed."""
@@ -153,23 +155,23 @@ class WebSocketExchange(Exchange):
     async def respond(self, status: int, headers: ResponseHeaders, body: bytes) -> None:
         self.status: int = status
         if "websocket.http.response" in self.scope.get("extensions", ()):
-            await self._send({"type": "websocket.http.response.start", "status": status, "headers": headers})
-            await self._send({"type": "websocket.http.response.body", "body": body})
+            await self.send({"type": "websocket.http.response.start", "status": status, "headers": headers})
+            await self.send({"type": "websocket.http.response.body", "body": body})
         else:
-            await self._send({"type": "websocket.close"})  # The server answers 403.
+            await self.send({"type": "websocket.close"})  # The server answers 403.
 
     async def start_stream(self, stream: StreamFormat) -> None:
-        await self._send({"type": "websocket.accept"})
+        await self.send({"type": "websocket.accept"})
         self.status = HTTPStatus.SWITCHING_PROTOCOLS.value
         self.stream: StreamFormat | None = stream
 
     async def send_part(self, part: bytes, *, more: bool = True) -> None:
-        await self._send({"type": "websocket.send", "text": part.decode()})
+        await self.send({"type": "websocket.send", "text": part.decode()})
 
     async def end_stream(self, problem: bytes = b"") -> None:
         if problem:
             await self.send_part(b'{"type":"error","problem":%b}' % problem)
-        await self._send({"type": "websocket.close", "code": _TRY_AGAIN_LATER if problem else _NORMAL})
+        await self.send({"type": "websocket.close", "code": _TRY_AGAIN_LATER if problem else _NORMAL})
 
 
 class StreamFormat:

@@ -1,16 +1,18 @@
 """WebSockets on the gateway's own server. wsproto does the handshake and the framing (RFC 6455).
 
-The gateway only sends. What a client sends is dropped as it arrives, so it takes no memory.
+What the client of a topic sends is dropped as it arrives, so it takes no memory. An edge node may send one
+binary message at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import h11
 from wsproto import ConnectionType, WSConnection
 from wsproto.connection import ConnectionState
-from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, TextMessage
+from wsproto.events import AcceptConnection, BytesMessage, CloseConnection, Event, Ping, TextMessage
 from wsproto.utilities import RemoteProtocolError
 
 from .request import Message
@@ -18,12 +20,19 @@ from .request import Message
 __all__ = ["WebSocket"]
 
 _MAX_UNREAD_BYTES = 2 * 1024 * 1024
+_MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 
 class WebSocket:
-    """The frames of one connection. Raises `h11.RemoteProtocolError` if `head` is no valid handshake."""
+    """The frames of one connection. Raises `h11.RemoteProtocolError` if `head` is no valid handshake.
 
-    def __init__(self, head: h11.Request, transport: asyncio.Transport) -> None:
+    It calls `arrived` when there is a message to `take`. Without `arrived`, it drops all messages.
+    """
+
+    def __init__(self, head: h11.Request, transport: asyncio.Transport, arrived: Callable[[], None] | None = None) -> None:
+        self._arrived = arrived
+        self._message = bytearray()
+        self._complete = False
         self._transport = transport
         self._frames = WSConnection(ConnectionType.SERVER)
         try:
@@ -36,9 +45,17 @@ class WebSocket:
         if message["type"] == "websocket.accept":
             self._write(AcceptConnection())
         elif self._frames.state is ConnectionState.OPEN:
-            self._write(
-                TextMessage(message["text"]) if "text" in message else CloseConnection(message["code"])
-            )
+            if "code" in message:
+                self._write(CloseConnection(message["code"]))
+            else:
+                self._write(TextMessage(message["text"]) if "text" in message else BytesMessage(message["bytes"]))
+
+    def take(self) -> bytes | None:
+        """Return the message that has arrived, if any."""
+        if not self._complete:
+            return None
+        message, self._message, self._complete = bytes(self._message), bytearray(), False
+        return message
 
     def received(self, data: bytes) -> None:
         """Answer pings, and close the connection when the client does or breaks the protocol."""
@@ -50,6 +67,14 @@ class WebSocket:
                 if not self._transport.is_closing():
                     self._transport.close()
                 return
+            if isinstance(event, BytesMessage) and self._arrived is not None:
+                if self._complete or len(self._message) + len(event.data) > _MAX_MESSAGE_BYTES:
+                    self._transport.abort()
+                    return
+                self._message += event.data
+                if event.message_finished:
+                    self._complete = True
+                    self._arrived()
             # A client that sends pings and reads nothing must not fill the buffer.
             room = self._transport.get_write_buffer_size() < _MAX_UNREAD_BYTES
             if isinstance(event, Ping) and room and self._frames.state is ConnectionState.OPEN:

@@ -71,6 +71,20 @@ class NodeConfig:
     """The identities of other apps, in the same form. They reach only exported services."""
     http_token: str = field(default="", repr=False)
     """A bearer token that HTTP clients must send; needed to listen beyond loopback."""
+    edge_maps: str = ""
+    """In the centre: the maps that edge nodes may use, separated by commas. Empty refuses all edges."""
+    edge: str = ""
+    """Makes this an edge node: the `wss://` URLs of the centre's gateways, separated by commas."""
+    sync: str = ""
+    """What an edge keeps a copy of: `MAP=PREFIX` or `MAP`, separated by commas."""
+    sync_every_s: float = 0.0
+    """For how many seconds an edge stays disconnected after each sync; 0 to stay connected."""
+    edge_token: str = field(default="", repr=False)
+    """The API key or other bearer token that an edge sends to the centre."""
+    edge_ca: str = ""
+    """The PEM file with the roots by which an edge verifies the centre; by default those of the system."""
+    edge_certificate: str = ""
+    """The PEM file with an edge's client certificate and its key."""
     lease_s: float = 0.0
     """How long a silent node stays a member and keeps its locks, in seconds; 0 for what the engine needs."""
     gossip_s: float = 0.5
@@ -118,6 +132,10 @@ class NodeConfig:
         self._check_tracing()
         self._check_deployment()
         self._check_logs()
+        if self.edge or self.sync or self.sync_every_s:
+            from .edges import check_edge
+
+            check_edge(self)
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:
             raise InvalidConfiguration(
                 f"a node's name must have at most 64 printable characters, no space and no slash, "
@@ -212,11 +230,13 @@ class NodeConfig:
             )
 
     def versions(self, name: str) -> tuple[str, ...]:
-        """Return the values of `cluster_key` or `http_token` that are valid now. The node uses the first."""
+        """Return the values of a key or a token that are valid now. The node uses the first."""
         return self.secrets[name].versions() if name in self.secrets else (getattr(self, name),)
 
     def engine_url(self, app: str) -> str:
         """Return the URL of the engine, with the default filled in for the app of that name."""
+        if self.edge:  # An edge never shares a file with a centre or another edge in the same folder.
+            app = quote(f"{app}.edge.{self.name}".rstrip("."))
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
 
     @property
@@ -281,7 +301,7 @@ class Setting(msgspec.Struct, frozen=True):
 _TABLES = ("policy", "admission", "gateway")
 """Of the file only; what stands in them is checked when a node starts."""
 
-_SECRETS = frozenset({"cluster_key", "http_token"})
+_SECRETS = frozenset({"cluster_key", "edge_token", "http_token"})
 _URLS = ("engine", "store", "log", "wire", "tunnel")
 SOURCES = tuple(f"{name}_{kind}" for name in (*_URLS, *sorted(_SECRETS)) for kind in ("file", "command"))
 """Further keys of the file, and variables, that say where to get a setting that may hold a secret."""
@@ -318,6 +338,9 @@ def resolve(
         else:
             setting = Setting(option, getattr(defaults, name), "default")
         settings.append(_parsed(setting))
+    if any(each.option.name == "edge" and each.value for each in settings):  # An edge opens no port unasked.
+        http = Setting(OPTIONS["http"], defaults.http, "default")
+        settings = [Setting(http.option, "off", "default") if each == http else each for each in settings]
     values = {setting.option.name: setting.value for setting in settings}
     values |= {name: RotatingUrl(secrets[name].versions) for name in _URLS if name in secrets}
     try:

@@ -1,0 +1,216 @@
+"""What an edge and a centre node say to each other. No I/O.
+
+The edge sends one request at a time, and the centre answers it. The only message that the centre sends by
+itself is empty, and means that subscribed keys have changed. Any other message is one byte that says whether
+the rest is deflated, followed by a msgpack array.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import zlib
+from collections.abc import Iterable
+from typing import Annotated, Any, Protocol, TypeAlias
+
+import msgspec
+from msgspec import Meta
+
+from .. import errors
+from ..errors import CoterieError, Outcome, ProtocolError, TooLarge
+
+FIRST_WRITER = 2**62
+"""Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
+MAX_REQUEST_BYTES = 4 * 1024 * 1024
+MAX_REPLY_BYTES = 64 * 1024 * 1024
+BATCH_BYTES = 128 * 1024
+"""About how much data one message carries before compression. A broken connection loses at most that."""
+MAX_RANGES = 256
+MAX_WRITERS = 256
+"""How many writers one request may name."""
+HEARTBEAT_S = 25.0
+"""How often an idle edge sends a request. Proxies commonly close a connection after 30 or 60 silent seconds."""
+SILENCE_S = 120.0
+"""How long each side waits for the next message."""
+CHANGED = b""
+
+Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
+Writer: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
+Key: TypeAlias = Annotated[str, Meta(max_length=1024)]
+Entry: TypeAlias = tuple[bytes, Writer, Number, bytes]
+"""Path, dot and content, as in `coterie.crdt`."""
+EntryId: TypeAlias = tuple[bytes, Writer, Number]
+Range: TypeAlias = tuple[Key, Key]
+"""The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
+
+
+class Link(Protocol):
+    """One connection. Both methods raise `Unavailable` once it is broken."""
+
+    async def send(self, message: bytes, /) -> None: ...
+
+    async def receive(self) -> bytes: ...
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True):
+    """Later versions may add fields at the end."""
+
+
+class Patch(Message, frozen=True):
+    """The difference between two states of a key."""
+
+    key: Key
+    added: list[Entry]
+    removed: list[EntryId]
+
+    @classmethod
+    def between(cls, key: str, old: Iterable[Entry], new: Iterable[Entry]) -> Patch:
+        """Return what turns `old` into `new`."""
+        before, after = set(old), set(new)
+        return cls(key, sorted(after - before), sorted(entry[:3] for entry in before - after))
+
+    def applied_to(self, entries: Iterable[Entry]) -> list[Entry]:
+        """Return the entries after this patch."""
+        gone = {*self.removed, *(entry[:3] for entry in self.added)}
+        return [entry for entry in entries if entry[:3] not in gone] + self.added
+
+    @property
+    def size(self) -> int:
+        """Its length in bytes, before compression."""
+        return len(msgspec.msgpack.encode(self))
+
+
+class Subscribed(Message, frozen=True):
+    """The part of a map that an edge syncs, and the type that it declares for each field."""
+
+    prefixes: Annotated[list[Key], Meta(min_length=1, max_length=128)]
+    kind: dict[str, str]
+
+
+class Hello(Message, frozen=True, tag=1):
+    """The first request. The answer is the name of the node."""
+
+    app: Key
+    name: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f-\x9f/]+\Z")]
+    maps: dict[Key, Subscribed]
+
+
+class Compare(Message, frozen=True, tag=2):
+    """Gives the XOR of the key digests in each range. The answer says for each range whether it differs."""
+
+    map: Key
+    ranges: Annotated[list[tuple[Range, int]], Meta(max_length=MAX_RANGES)]
+
+
+class Fetch(Message, frozen=True, tag=3):
+    """Asks for the keys in some ascending ranges, except for those whose digests the edge has."""
+
+    map: Key
+    ranges: Annotated[list[Range], Meta(max_length=MAX_RANGES)]
+    digests: list[int]
+
+
+class Fetched(Message, frozen=True):
+    """Whole keys, the positions of the digests that are outdated, and the key to continue at, if any."""
+
+    keys: list[Patch]
+    outdated: list[int]
+    next: str
+
+
+class Exchange(Message, frozen=True, tag=4):
+    """Uploads changes, and asks for those of the centre.
+
+    A span `(writer, after, last)` stands for all changes of that writer with `after < number <= last`. Their
+    entries that no patch adds were replaced. `follow` names further writers whose numbers the edge needs.
+    """
+
+    map: Key
+    spans: Annotated[list[tuple[EdgeWriter, Number, Number]], Meta(max_length=MAX_WRITERS)] = []
+    patches: list[Patch] = []
+    follow: Annotated[list[Writer], Meta(max_length=MAX_WRITERS)] = []
+
+
+class Changes(Message, frozen=True):
+    """Everything that the edge lacks, and those numbers of followed writers that have changed."""
+
+    patches: list[Patch]
+    numbers: dict[int, int]
+
+
+class Park(Message, frozen=True, tag=5):
+    """The edge stops. Whoever shows `token` may continue as this writer, once."""
+
+    writer: EdgeWriter
+    token: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class Resume(Park, frozen=True, tag=6):
+    """Asks to continue as a parked writer. The answer says whether the edge may."""
+
+
+class Read(Message, frozen=True, tag=7):
+    """Reads a key of a strong map."""
+
+    map: Key
+    key: Key
+
+
+class Scan(Message, frozen=True, tag=8):
+    """Reads a page of a strong map."""
+
+    map: Key
+    prefix: Key
+    after: Key
+    limit: Annotated[int, Meta(ge=1)]
+
+
+class Write(Message, frozen=True, tag=9):
+    """Writes a key of a strong map, or deletes it if there is no value."""
+
+    map: Key
+    key: Key
+    value: bytes | None
+    expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
+
+
+Request: TypeAlias = Hello | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
+
+
+class Failure(Message, frozen=True):
+    """An error. An answer is a pair of a failure and a result, of which one is nil."""
+
+    code: str
+    message: str
+    hint: str | None
+    outcome: Outcome
+
+    def error(self) -> CoterieError:
+        """Return the exception to raise."""
+        kinds = (each for each in vars(errors).values() if getattr(each, "code", None) == self.code)
+        kind: type[CoterieError] = next(kinds, CoterieError)
+        return kind(self.message, hint=self.hint, outcome=self.outcome)
+
+
+def encode(message: object) -> bytes:
+    """Encode a message, and compress it if that makes it shorter."""
+    plain = msgspec.msgpack.encode(message)
+    deflated = zlib.compress(plain, wbits=-15) if len(plain) > 48 else plain
+    return b"\1" + deflated if len(deflated) < len(plain) else b"\0" + plain
+
+
+def decode(data: bytes, tp: Any, max_bytes: int) -> Any:
+    """Decode a message. Raises `TooLarge` before it inflates more than `max_bytes`, or `ProtocolError`."""
+    try:
+        plain = zlib.decompressobj(-15).decompress(data[1:], max_bytes + 1) if data[0] else data[1:]
+        if len(plain) <= max_bytes:
+            return msgspec.msgpack.decode(plain, type=tp)
+    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, IndexError, RecursionError) as error:
+        raise ProtocolError(f"a malformed message: {error}"[:200]) from error
+    raise TooLarge(f"a message has more than {max_bytes:,} bytes")
+
+
+def digest(key: str, entries: Iterable[Entry]) -> int:
+    """Return a 64-bit hash of the state of a key."""
+    state = msgspec.msgpack.encode((key, sorted(entries)))
+    return int.from_bytes(hashlib.blake2b(state, digest_size=8).digest())

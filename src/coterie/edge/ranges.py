@@ -1,0 +1,49 @@
+"""Finds the keys in which two copies differ, in bytes that grow with the difference. No I/O.
+
+This is range-based set reconciliation (Meyer, 2023). It needs no history, so the centre keeps nothing for an
+absent edge, and any centre node can answer.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Mapping
+from itertools import accumulate, pairwise
+from operator import xor
+
+from .protocol import Range
+
+__all__ = ["EVERYTHING", "Digests"]
+
+EVERYTHING: Range = ("", "")
+_FANOUT = 8
+
+
+class Digests:
+    """The digest of each key of one copy."""
+
+    def __init__(self, by_key: Mapping[str, int]) -> None:
+        self.by_key: Mapping[str, int] = by_key
+        self._keys = sorted(by_key)
+        self._sums = list(accumulate((by_key[key] for key in self._keys), xor, initial=0))
+
+    def _bounds(self, span: Range) -> tuple[int, int]:
+        low, high = span
+        return bisect_left(self._keys, low), bisect_left(self._keys, high) if high else len(self._keys)
+
+    def keys(self, span: Range) -> list[str]:
+        """Return the keys in a range, in order."""
+        return self._keys[slice(*self._bounds(span))]
+
+    def fingerprint(self, span: Range) -> int:
+        """Return the XOR of the digests in a range."""
+        start, end = self._bounds(span)
+        return self._sums[start] ^ self._sums[end]
+
+    def split(self, span: Range) -> list[Range]:
+        """Return equal parts of a range, or nothing if it is cheaper to list its digests."""
+        start, end = self._bounds(span)
+        if end - start <= 3 * _FANOUT:
+            return []
+        cuts = (self._keys[start + (end - start) * part // _FANOUT] for part in range(1, _FANOUT))
+        return list(pairwise((span[0], *cuts, span[1])))
