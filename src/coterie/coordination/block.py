@@ -20,7 +20,23 @@ from .leaders import LeaderFunction
 from .schedule import Job, JobRunner
 from .settings import Settings
 
-__all__ = ["CoordinationBlock"]
+__all__ = ["CoordinationBlock", "coordination_of"]
+
+
+def coordination_of(runtime: Runtime) -> Coordination:
+    """Return what locks and schedules need, on the Store of `runtime`."""
+    ports = runtime.ports
+    return Coordination(
+            ports.store,
+            runtime.app.name,
+            clock=ports.clock,
+            entropy=ports.entropy,
+            node=runtime.name,
+            lease_s=runtime.lease_s,
+            operations=runtime.operations,
+            results=runtime.results,
+        )
+
 
 
 class CoordinationBlock(Block):
@@ -31,16 +47,7 @@ class CoordinationBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         ports = runtime.ports
-        self.coordination: Coordination = Coordination(
-            ports.store,
-            runtime.app.name,
-            clock=ports.clock,
-            entropy=ports.entropy,
-            node=runtime.name,
-            lease_s=runtime.lease_s,
-            operations=runtime.operations,
-            results=runtime.results,
-        )
+        self.coordination: Coordination = coordination_of(runtime)
         runtime.bindings[Coordination] = self.coordination
         self._feeds = Background(ports.entropy.random)
         self._functions = Background(ports.entropy.random, longest_pause_s=10.0)

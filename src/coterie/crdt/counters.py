@@ -15,18 +15,18 @@ observed-reset embeddable replicated counter", 2022).
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
 from ..codec import ENCODER
 from ..errors import InvalidArgument
 from . import paths
-from .dots import VersionVector
+from .dots import Dot, VersionVector
 from .entries import Entry
 from .kinds import Kind, Mergeable
 from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 
-__all__ = ["Counter"]
+__all__ = ["Counter", "missed_resets"]
 
 _RANGE = range(-(2**63), 2**63)
 
@@ -128,3 +128,21 @@ class Counter(Mergeable):
 
     def __int__(self) -> int:
         return self.value
+
+
+def missed_resets(gone: Iterable[Entry], unsent: Iterable[Entry], theirs: Iterable[Entry], dot: Dot) -> Iterator[Entry]:
+    """Yield tombstones for the runs that an edge node has continued while the centre reset them.
+
+    The centre collects its own tombstones without waiting for edges. But only a reset removes an edge's total
+    without a successor: the total is `gone` from the centre's entries, `theirs`, and its successor is `unsent`.
+    """
+
+    def runs(entries: Iterable[Entry]) -> dict[tuple[bytes, int, int], Entry]:
+        totals = (each for each in entries if each[0].endswith(paths.COUNTER) and paths.head(each[0]) == each[0])
+        return {(each[0], each[1], read_total(each[3])[0]): each for each in totals}
+
+    ended = runs(gone)
+    for run in (ended.keys() & runs(unsent)) - runs(theirs).keys() if ended else ():
+        path, writer, number, content = ended[run]
+        first, total = read_total(content)
+        yield path + RESET + paths.DOT.pack(writer, first), *dot, ENCODER.encode((number, total))

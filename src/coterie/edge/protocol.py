@@ -7,7 +7,6 @@ the rest is deflated, followed by a msgpack array.
 
 from __future__ import annotations
 
-import hashlib
 import zlib
 from collections.abc import Iterable
 from typing import Annotated, Any, Protocol, TypeAlias
@@ -17,6 +16,8 @@ from msgspec import Meta
 
 from .. import errors
 from ..errors import CoterieError, Outcome, ProtocolError, TooLarge
+from ..replication.uploads import Patch
+from ..telemetry import Family, counters, gauge
 
 FIRST_WRITER = 2**62
 """Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
@@ -25,21 +26,22 @@ MAX_REPLY_BYTES = 64 * 1024 * 1024
 BATCH_BYTES = 128 * 1024
 """About how much data one message carries before compression. A broken connection loses at most that."""
 MAX_RANGES = 256
-MAX_WRITERS = 256
-"""How many writers one request may name."""
+MAX_SPANS = 64
+MAX_FOLLOWED = 20_000
+ENTRY_BYTES = 24
+"""The most that an entry takes besides its path and its content."""
 HEARTBEAT_S = 25.0
 """How often an idle edge sends a request. Proxies commonly close a connection after 30 or 60 silent seconds."""
-SILENCE_S = 120.0
-"""How long each side waits for the next message."""
+SILENCE_S = 60.0
+"""How long an edge waits for an answer. The centre waits twice as long for the next request."""
 CHANGED = b""
 
 Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
 Writer: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
 Key: TypeAlias = Annotated[str, Meta(max_length=1024)]
-Entry: TypeAlias = tuple[bytes, Writer, Number, bytes]
-"""Path, dot and content, as in `coterie.crdt`."""
-EntryId: TypeAlias = tuple[bytes, Writer, Number]
+Followed: TypeAlias = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
+"""Writers whose numbers the edge needs. The rest of the centre's version vector never travels."""
 Range: TypeAlias = tuple[Key, Key]
 """The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
 
@@ -52,47 +54,52 @@ class Link(Protocol):
     async def receive(self) -> bytes: ...
 
 
+class Traffic(msgspec.Struct):
+    """The bytes of messages, after compression."""
+
+    sent: int = 0
+    received: int = 0
+
+    def families(self, *, connections: int) -> Iterable[Family]:
+        """Return the metrics that both sides have."""
+        yield gauge("coterie_edge_connections", "Open connections between edges and the centre.", connections)
+        yield counters(
+            "coterie_edge_bytes_total",
+            "Bytes of the messages between edges and the centre, after compression.",
+            ("direction",),
+            {("sent",): self.sent, ("received",): self.received},
+        )
+
+
 class Message(msgspec.Struct, frozen=True, array_like=True):
     """Later versions may add fields at the end."""
-
-
-class Patch(Message, frozen=True):
-    """The difference between two states of a key."""
-
-    key: Key
-    added: list[Entry]
-    removed: list[EntryId]
-
-    @classmethod
-    def between(cls, key: str, old: Iterable[Entry], new: Iterable[Entry]) -> Patch:
-        """Return what turns `old` into `new`."""
-        before, after = set(old), set(new)
-        return cls(key, sorted(after - before), sorted(entry[:3] for entry in before - after))
-
-    def applied_to(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return the entries after this patch."""
-        gone = {*self.removed, *(entry[:3] for entry in self.added)}
-        return [entry for entry in entries if entry[:3] not in gone] + self.added
-
-    @property
-    def size(self) -> int:
-        """Its length in bytes, before compression."""
-        return len(msgspec.msgpack.encode(self))
 
 
 class Subscribed(Message, frozen=True):
     """The part of a map that an edge syncs, and the type that it declares for each field."""
 
-    prefixes: Annotated[list[Key], Meta(min_length=1, max_length=128)]
+    prefixes: Annotated[list[Key], Meta(min_length=1, max_length=1024)]
     kind: dict[str, str]
+    follow: Followed
 
 
 class Hello(Message, frozen=True, tag=1):
-    """The first request. The answer is the name of the node."""
+    """The first request."""
 
     app: Key
     name: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f-\x9f/]+\Z")]
     maps: dict[Key, Subscribed]
+
+
+class Welcome(Message, frozen=True):
+    """The name of the node, and for each map the numbers of the followed writers, in their order."""
+
+    node: str
+    numbers: dict[str, list[int]]
+
+
+class Ping(Message, frozen=True, tag=0):
+    """Keeps the connection of an edge that syncs no map alive."""
 
 
 class Compare(Message, frozen=True, tag=2):
@@ -119,16 +126,12 @@ class Fetched(Message, frozen=True):
 
 
 class Exchange(Message, frozen=True, tag=4):
-    """Uploads changes, and asks for those of the centre.
-
-    A span `(writer, after, last)` stands for all changes of that writer with `after < number <= last`. Their
-    entries that no patch adds were replaced. `follow` names further writers whose numbers the edge needs.
-    """
+    """Uploads changes, and asks for those of the centre. `Upload` explains the spans."""
 
     map: Key
-    spans: Annotated[list[tuple[EdgeWriter, Number, Number]], Meta(max_length=MAX_WRITERS)] = []
-    patches: list[Patch] = []
-    follow: Annotated[list[Writer], Meta(max_length=MAX_WRITERS)] = []
+    spans: Annotated[dict[EdgeWriter, tuple[Number, Number]], Meta(max_length=MAX_SPANS)] = {}
+    patches: Annotated[list[Patch], Meta(max_length=2 * BATCH_BYTES // ENTRY_BYTES)] = []
+    follow: Followed = []
 
 
 class Changes(Message, frozen=True):
@@ -174,7 +177,7 @@ class Write(Message, frozen=True, tag=9):
     expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
 
 
-Request: TypeAlias = Hello | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
+Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
 
 
 class Failure(Message, frozen=True):
@@ -208,9 +211,3 @@ def decode(data: bytes, tp: Any, max_bytes: int) -> Any:
     except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, IndexError, RecursionError) as error:
         raise ProtocolError(f"a malformed message: {error}"[:200]) from error
     raise TooLarge(f"a message has more than {max_bytes:,} bytes")
-
-
-def digest(key: str, entries: Iterable[Entry]) -> int:
-    """Return a 64-bit hash of the state of a key."""
-    state = msgspec.msgpack.encode((key, sorted(entries)))
-    return int.from_bytes(hashlib.blake2b(state, digest_size=8).digest())

@@ -1,4 +1,4 @@
-"""Finds the keys in which two copies differ, in bytes that grow with the difference. No I/O.
+"""Finds the keys in which two copies differ, in bytes that grow with the difference.
 
 This is range-based set reconciliation (Meyer, 2023). It needs no history, so the centre keeps nothing for an
 absent edge, and any centre node can answer.
@@ -6,11 +6,14 @@ absent edge, and any centre node can answer.
 
 from __future__ import annotations
 
+import asyncio
+from hashlib import blake2b
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import accumulate, pairwise
 from operator import xor
 
+from ..crdt import Entries
 from .protocol import Range
 
 __all__ = ["EVERYTHING", "Digests"]
@@ -26,6 +29,18 @@ class Digests:
         self.by_key: Mapping[str, int] = by_key
         self._keys = sorted(by_key)
         self._sums = list(accumulate((by_key[key] for key in self._keys), xor, initial=0))
+
+    @classmethod
+    async def of(cls, rows: Iterable[tuple[str, Entries]]) -> Digests:
+        """Hash the keys that have entries. Other tasks run in between."""
+        by_key = {}
+        for count, (key, entries) in enumerate(rows, 1):
+            if entries:
+                hashed = blake2b(key.encode() + b"\xff" + entries.encode(), digest_size=8)
+                by_key[key] = int.from_bytes(hashed.digest())
+            if count % 500 == 0:
+                await asyncio.sleep(0)
+        return cls(by_key)
 
     def _bounds(self, span: Range) -> tuple[int, int]:
         low, high = span

@@ -92,6 +92,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Other origins whose web pages may follow these topics, such as `https://shop.example`."""
     max_topic_streams: int = 512
     """How many clients may follow topics at the same time. They do not count towards `max_requests`."""
+    max_edges: int = 512
+    """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
     heartbeat_s: float = 10.0
     """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
     timeout_s: float = 5.0
@@ -138,6 +140,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "max_connections",
             "max_requests",
             "max_topic_streams",
+            "max_edges",
         ):
             value = getattr(self, name)
             if not 1 <= value <= 1 << 30:

@@ -31,7 +31,7 @@ class _AsgiLink:
 
 
 async def serve_edge(
-    runtime: Runtime | None, access: Access, exchange: Exchange, guard: RequestGuard, receive: Receive
+    runtime: Runtime | None, access: Access, exchange: Exchange, guard: RequestGuard, receive: Receive, limit: int
 ) -> None:
     """Authenticate an edge, and serve it until it leaves or its credential ends."""
     check_same_site("POST", exchange.headers, "only edge nodes connect here")
@@ -45,7 +45,7 @@ async def serve_edge(
         raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
     centre = runtime.block(CentreBlock)
     guard.answered()  # The session has time limits of its own.
-    with centre.admit(exchange.principal, guard.close) as session, suppress(OSError):
+    with centre.admit(exchange.principal, guard.close, limit) as session, suppress(OSError):
         access.watch_revocation(exchange, guard)
         await exchange.start_stream(NDJSON)
         async with asyncio.timeout(min(exchange.expires - runtime.ports.clock.time(), 86400)):

@@ -235,8 +235,8 @@ class NodeConfig:
 
     def engine_url(self, app: str) -> str:
         """Return the URL of the engine, with the default filled in for the app of that name."""
-        if self.edge:  # An edge never shares a file with a centre or another edge in the same folder.
-            app = quote(f"{app}.edge.{self.name}".rstrip("."))
+        if self.edge:
+            app = quote(self.edge_directory(app).name)
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
 
     @property
@@ -248,6 +248,10 @@ class NodeConfig:
     def split_urls(self) -> Mapping[str, tuple[str, ...]]:
         """The URLs of the databases of each split in `store`, by its name."""
         return split_urls(self.store)
+
+    def edge_directory(self, app: str) -> Path:
+        """Return where an edge keeps its maps. It shares no file with other nodes in the same folder."""
+        return Path(self.data, f"{app}.edge-{self.name}" if self.name else f"{app}.edge").absolute()
 
     def certificate_directory(self, app: str) -> Path:
         """Return where the host's certificate is, or would be."""

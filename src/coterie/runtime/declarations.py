@@ -70,6 +70,8 @@ class Declarations:
         """How the command line has named this app, for the commands that the console shows."""
         self.features: set[str] = set()
         """Which optional blocks its nodes have to load, such as `topics` or `secrets`."""
+        self.everything: list[tuple[str, Any]] = []
+        """Each declaration, after what messages call it."""
         self._declared: dict[type, dict[str, Any]] = {}
 
     def __repr__(self) -> str:
@@ -87,6 +89,7 @@ class Declarations:
                 hint="give one of them another name",
             )
         same_kind[declared.name] = declared
+        self.everything.append((what, declared))
         return declared
 
     def observe(self, observer: ObserverT) -> ObserverT:

@@ -1,0 +1,160 @@
+"""What the handles of a program lead to on an edge."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Collection
+from typing import Any, NoReturn, TypeVar
+
+from ..context import current
+from ..crdt import Delta, Dot, Entries, unpack
+from ..errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
+from ..ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
+from ..replication import MergedMap
+from ..replication.access import quorum_s
+from ..replication.local import Row, State
+from ..replication.log import Mutator, ReplicaLog
+from ..runtime import Operations, Runtime
+from .client import Edge
+from .disk import Disk, check_syncable
+from .protocol import ENTRY_BYTES, MAX_REQUEST_BYTES, Read, Request, Scan, Write
+
+__all__ = ["CentreOnly", "CentreStore", "EdgeAccess"]
+
+T = TypeVar("T")
+
+_MAX_UPDATE_BYTES = MAX_REQUEST_BYTES // 2
+_MAX_WATCHED_KEYS = 10_000
+
+
+class CentreOnly:
+    """Stands in for what needs the centre's engine. A lock that held on one edge only would be a trap."""
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        raise Unsupported(
+            f"an edge node cannot use {self._what}",
+            hint="write to an eventual map, and let the centre watch it; `this_edge()` tells where code runs",
+        )
+
+
+class EdgeAccess:
+    """The binding of eventual maps; see `coterie.replication.access.Access`. The centre is the second replica."""
+
+    def __init__(self, runtime: Runtime, disk: Disk, edge: Edge) -> None:
+        self.operations: Operations = runtime.operations
+        self._disk, self._edge = disk, edge
+
+    def now(self) -> float:
+        return self._disk.storage.now()
+
+    def _log(self, mapping: MergedMap[Any], stored: str, quorum: int = 1) -> ReplicaLog:
+        key, prefixes = stored.partition("/")[2], self._edge.prefixes.get(mapping.name, ())
+        if not key.startswith(prefixes):  # An empty value would be a wrong answer.
+            check_syncable(mapping)
+            raise InvalidArgument(
+                f"this edge does not sync {f'{key!r} of' if key else 'all of'} the map {mapping.name!r}",
+                hint=f"its prefixes are: {', '.join(prefixes) or 'none'}; add one with --sync {mapping.name}=PREFIX",
+            )
+        if quorum > 2:
+            raise InvalidArgument("on an edge, read= and write= are 1 (the edge) or 2 (also a centre node)")
+        return self._disk.copies[mapping.name].log
+
+    async def _sync(self, outcome: Outcome) -> None:
+        try:
+            await self._edge.sync(timeout_s=quorum_s())
+        except CoterieError as error:
+            raise type(error)(error.message, hint=error.hint, outcome=outcome) from None
+
+    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+        log = self._log(mapping, key, quorum)
+        if quorum > 1:
+            await self._sync(Outcome.NOT_APPLIED)
+        return log.get(key), log.seen
+
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+        def bounded(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, entries = mutate(entries, dot)
+            added = [change for change in (delta.changes if delta else ()) if change[2] is not None]
+            size = sum((len(path) + ENTRY_BYTES) * (1 + len(old)) + len(new or b"") for path, old, new in added)
+            if size > _MAX_UPDATE_BYTES:
+                raise TooLarge(f"an update of {key!r} is too large to upload", hint="split it into several")
+            return delta, entries
+
+        log = self._log(mapping, key, quorum)
+        if self._disk.stopping:
+            raise Unavailable("the edge is shutting down", outcome=Outcome.NOT_APPLIED)
+        entries, _ = await log.write(key, bounded)
+        if quorum > 1:
+            await self._sync(Outcome.UNKNOWN)
+        return entries, log.seen
+
+    async def scan(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row, None]:
+        for count, (key, packed) in enumerate(self._log(mapping, prefix).table.copy().items(prefix), 1):
+            yield key, unpack(packed)
+            if count % 1000 == 0:
+                await asyncio.sleep(0)
+
+    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+        log, changed, news = self._log(mapping, prefix), dict[str, None](), asyncio.Event()
+
+        def note(keys: Collection[str]) -> None:
+            if len(changed) < _MAX_WATCHED_KEYS:
+                changed.update((key, None) for key in keys if key.startswith(prefix))
+            news.set()
+
+        log.listeners.append(note)
+        try:
+            async for row in self.scan(mapping, prefix):
+                yield row
+            yield None
+            while await news.wait() and len(changed) < _MAX_WATCHED_KEYS:  # Otherwise the map starts over.
+                keys = list(changed)
+                changed.clear()
+                news.clear()
+                for key in keys:
+                    yield key, log.get(key)
+        finally:
+            log.listeners.remove(note)
+
+
+class CentreStore(CentreOnly):
+    """The part of a `Store` that one strong map needs for operations on single keys, and for scans."""
+
+    def __init__(self, runtime: Runtime, edge: Edge, name: str) -> None:
+        super().__init__(f"watches or caches of the strong map {name!r}")
+        self.guarantees: StoreGuarantees = runtime.ports.store.guarantees
+        self.prefix: str = f"{runtime.app.name}/map/{name}/"
+        self._edge, self._name = edge, name
+
+    async def _ask(self, request: Request, tp: type[T]) -> T:
+        try:
+            async with asyncio.timeout(wait_s := quorum_s()):
+                return await self._edge.ask(request, tp)
+        except TimeoutError:
+            outcome = Outcome.UNKNOWN if isinstance(request, Write) else Outcome.NOT_APPLIED
+            raise Unavailable(f"the centre did not answer in {wait_s:.3g} s", outcome=outcome) from None
+
+    async def get(self, key: str) -> Entry | None:
+        validate_key(key, self.guarantees.max_key_bytes)
+        return await self._ask(Read(self._name, key.removeprefix(self.prefix)), Entry)
+
+    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
+        validate_key(prefix, self.guarantees.max_key_bytes)
+        return await self._ask(Scan(self._name, prefix.removeprefix(self.prefix), after, limit), Page)
+
+    async def commit(self, commit: Commit) -> int:
+        validate_commit(commit, self.guarantees)
+        key, *others = {*commit.deletes, *(put.key for put in commit.puts), *(each.key for each in commit.checks)}
+        if others or commit.fences or not (commit.puts or commit.deletes):
+            raise Unsupported(
+                f"an edge node changes one key of the strong map {self._name!r} at a time",
+                hint="that rules out fences, and writes within idempotent methods",
+            )
+        value = commit.puts[0].value if commit.puts else None
+        expect = commit.checks[0].version if commit.checks else None
+        return await self._ask(Write(self._name, key.removeprefix(self.prefix), value, expect), int)

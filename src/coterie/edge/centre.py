@@ -1,0 +1,124 @@
+"""What lets a node serve edges. It runs if `edge_maps` is set."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from ..background import Background
+from ..context import Principal
+from ..errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
+from ..ports.usage import Usage
+from ..replication import MergedMap, ReplicationBlock
+from ..runtime import Block, Runtime
+from ..state import StrongMap
+from ..telemetry import Family
+from .disk import check_syncable
+from .feeds import Feeds
+from .protocol import Traffic
+from .registry import EdgeRecord, Registry
+from .session import Session
+
+__all__ = ["CentreBlock"]
+
+MAX_PER_PRINCIPAL = 32
+_MAX_UNSAVED = 20_000
+
+
+class CentreBlock(Block):
+    """Holds a session for each connected edge, and nothing for the others."""
+
+    name = "edges"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        names, app = runtime.config.edge_maps.replace(",", " ").split(), runtime.app
+        declared: dict[str, Any] = {**app.declared(MergedMap), **app.declared(StrongMap)}
+        for name in names:
+            if name not in declared:
+                hint = f"there are: {', '.join(declared) or 'none'}"
+                raise InvalidConfiguration(f"edge_maps: the app declares no map {name!r}", hint=hint)
+            check_syncable(declared[name])
+        self.merged: dict[str, MergedMap[Any]] = {n: m for n, m in app.declared(MergedMap).items() if n in names}
+        self.strong: dict[str, StrongMap[Any]] = {n: m for n, m in app.declared(StrongMap).items() if n in names}
+        self.registry: Registry = Registry(runtime)
+        self.traffic: Traffic = Traffic()
+        self._sessions: dict[Session, Callable[[], None]] = {}
+        self._per_principal = Counter[str]()
+        self._feeds: dict[str, Feeds] = {}
+        self._unsaved = asyncio.Queue[tuple[EdgeRecord, Principal | None]](_MAX_UNSAVED)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=60.0)
+        self._serving = False
+        runtime.control.answer("edges", lambda: [each.record for each in self._sessions if each.record.name])
+
+    @contextmanager
+    def admit(self, who: Principal | None, end: Callable[[], None], limit: int) -> Generator[Session, None, None]:
+        """Make room for one of at most `limit` edges. `end` is called when the node shuts down."""
+        session = Session(self, who)
+        principal = session.record.principal
+        if not self._serving:
+            raise Unavailable("the node is starting or shutting down", outcome=Outcome.NOT_APPLIED)
+        if len(self._sessions) >= limit:
+            raise Overloaded(f"{limit} edges are connected, which is the limit", hint="raise [gateway] max_edges")
+        if who is not None and self._per_principal[principal] >= MAX_PER_PRINCIPAL:
+            raise Overloaded(f"{who} has {MAX_PER_PRINCIPAL} connections", hint="give each edge its own credential")
+        self._sessions[session] = end
+        self._per_principal[principal] += 1
+        try:
+            yield session
+        finally:
+            del self._sessions[session]
+            self._per_principal[principal] -= 1
+            if not self._per_principal[principal]:
+                del self._per_principal[principal]
+            self.remember(session)
+
+    def feeds(self, name: str) -> Feeds:
+        """Return the feeds of a map. Raises `Unavailable` while this node is catching up with its peers."""
+        local = self.runtime.block(ReplicationBlock).local
+        assert local is not None  # noqa: S101 - this is a node, and it has the map
+        if name not in self._feeds:
+            self._feeds[name] = Feeds(local.log(name, strict=True))
+        return self._feeds[name]
+
+    def remember(self, session: Session) -> None:
+        """Save the record of an edge soon. Only reports use it, so no sync waits for the Store."""
+        if session.record.name and not self._unsaved.full():
+            self._unsaved.put_nowait((session.record, session.who))
+
+    async def run(self) -> None:
+        self._serving = True
+        self._background.run("recording edges", self._keep_saving)
+        self._background.run("forgetting edges", self._keep_sweeping)
+
+    async def _keep_saving(self) -> None:
+        while True:
+            with suppress(CoterieError):
+                await self.registry.remember(*await self._unsaved.get())
+
+    async def _keep_sweeping(self) -> None:
+        while True:
+            await asyncio.sleep(86400)
+            await self.registry.sweep()
+
+    async def retire(self) -> None:
+        self._serving = False
+        for end in self._sessions.values():
+            end()
+
+    async def leave(self) -> None:
+        await self.retire()
+
+    async def close(self) -> None:
+        await self.retire()
+        await self._background.stop()
+
+    def status(self) -> Mapping[str, Any]:
+        sent, received = self.traffic.sent, self.traffic.received
+        return {"connected": len(self._sessions), "bytes_sent": sent, "bytes_received": received}
+
+    def collect(self) -> Iterable[Family]:
+        return self.traffic.families(connections=len(self._sessions))

@@ -1,0 +1,232 @@
+"""`Edge`: keeps an edge node in sync with the centre, whenever it can reach it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import msgspec
+
+from ..background import Background, backoff_s, cancel_and_wait, wait_at_most
+from ..context import current
+from ..crdt import VersionVector
+from ..errors import CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
+from ..replication import MergedMap
+from ..runtime import Runtime
+from .connection import Connection
+from .copy import Copy
+from .disk import Disk
+from .protocol import HEARTBEAT_S, Exchange, Hello, Park, Ping, Request, Resume, Subscribed, Traffic, Welcome
+from .websocket import dial
+
+__all__ = ["Edge", "EdgeStatus", "this_edge"]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("coterie.edge")
+_START_S = 2.0
+_GATHER_S = 0.02
+"""Changes within this time share a message."""
+_LONGEST_PAUSE_S = 30.0
+_RETRY_REFUSED_S = 300.0
+
+
+class EdgeStatus(msgspec.Struct, frozen=True):
+    """The state of an edge. Bytes are those of its messages since its start, without TLS and framing."""
+
+    centre: str
+    """The name of the node that it is connected to; empty while it is offline."""
+    pending_keys: int
+    """How many keys have changes that the centre lacks."""
+    synced_at: float | None
+    """When it last had nothing left to send or receive, in seconds since 1970."""
+    bytes_sent: int
+    bytes_received: int
+    problem: str
+
+
+def this_edge() -> Edge | None:
+    """Return the edge that the running code is on, or None in the centre."""
+    edge: Edge | None = current().bindings.get(Edge)
+    return edge
+
+
+class Edge:
+    """An edge node's link to the centre. Programs get it from `this_edge()`."""
+
+    def __init__(self, runtime: Runtime, disk: Disk) -> None:
+        self.name: str = runtime.config.name or socket.gethostname()[:64]
+        self.prefixes: Mapping[str, tuple[str, ...]] = {name: each.subscribed for name, each in disk.copies.items()}
+        """The prefixes that it subscribes to, by the name of the map."""
+        self._runtime, self._disk = runtime, disk
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=_LONGEST_PAUSE_S)
+        self._task: asyncio.Task[None] | None = None
+        self._connection: Connection | None = None
+        self._centre = self._problem = ""
+        self._synced_at: float | None = None
+        self._traffic = Traffic()
+        self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._begun = self._finished = self._failures = 0  # A round syncs every map once.
+        self._refusals: dict[str, tuple[float, CoterieError]] = {}  # By map, with the time of the next attempt.
+        disk.storage.on_write = self._changed.set
+
+    def status(self) -> EdgeStatus:
+        """Return the state of this moment."""
+        pending = sum(len(copy.pending()) for copy in self._disk.copies.values())
+        sent, received = self._traffic.sent, self._traffic.received
+        return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)
+
+    async def sync(self, *, timeout_s: float = 30.0) -> None:
+        """Return once a centre node has all earlier writes on its disk, and this edge has that node's changes.
+
+        It connects at once if necessary. Raises `Unavailable` if the edge is asleep or the time runs out, and
+        the centre's error if that refuses a change. Either way, the edge keeps its writes.
+        """
+        if self._task is None:
+            raise Unavailable("the edge is asleep", hint="call wake() first")
+        needed = self._begun + 1
+        self._wanted.set()
+        self._changed.set()
+        if not await self._until(lambda: self._finished >= needed, timeout_s):
+            raise Unavailable(f"the edge did not sync in {timeout_s:.3g} s: {self._problem or 'it is still trying'}")
+        for _, error in self._refusals.values():
+            raise error
+
+    async def sleep(self) -> None:
+        """Disconnect, and use the network no more until `wake`. The program keeps running."""
+        self._task = None
+        await self._background.stop()
+
+    def wake(self) -> None:
+        """Connect again after `sleep`."""
+        self._task = self._task or self._background.run("syncing with the centre", self._keep_connecting)
+
+    async def discard(self, mapping: MergedMap[Any], prefix: str) -> int:
+        """Undo the changes under `prefix` that the centre refuses. Return how many keys that were."""
+        if mapping.name not in self._disk.copies:
+            raise InvalidArgument(f"this edge does not sync the map {mapping.name!r}")
+        return await self._disk.copies[mapping.name].discard(prefix)
+
+    # The node calls these.
+
+    async def start(self) -> None:
+        """Connect, and wait briefly for the first sync, so that the program starts with fresh values."""
+        self.wake()
+        await self._until(lambda: bool(self._finished or self._failures), _START_S)
+
+    async def stop(self) -> None:
+        """Upload what is left, and park the writer for the next start. An offline edge does neither."""
+        if self._task is not None and not self._failures:
+            self._disk.stopping = True
+            with suppress(CoterieError):
+                await self.sync(timeout_s=3)
+                if self._disk.has_written:
+                    park = Park(self._disk.writer, self._runtime.ports.entropy.secret(16))
+                    await self.ask(park, bool)
+                    await self._disk.park(park)
+
+    async def ask(self, request: Request, tp: type[T]) -> T:
+        """Send a request to the centre. Raises `Unavailable` at once while the edge is offline."""
+        if self._connection is None:
+            raise Unavailable(
+                f"strong maps are in the centre, and this edge is offline: {self._problem or 'it is asleep'}",
+                hint="try again later, or use an eventual map",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        return await self._connection.ask(request, tp)
+
+    async def _until(self, done: Callable[[], bool], timeout_s: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not done():
+                    await self._progress.wait()
+        return done()
+
+    def _report(self, problem: str) -> None:
+        """Log a problem when it is new, and wake whoever waits for a sync."""
+        if problem != self._problem and self._failures <= 8:
+            _log.warning("%s", f"the edge cannot sync, and keeps trying: {problem}" if problem else "the edge is in sync")
+        self._problem = problem
+        self._progress.set()
+        self._progress.clear()
+
+    async def _keep_connecting(self) -> None:
+        config, entropy = self._runtime.config, self._runtime.ports.entropy
+        urls = config.edge.split(",")
+        index = entropy.randbelow(len(urls))
+        while True:
+            self._wanted.clear()
+            try:
+                await self._connect(urls[index % len(urls)])
+                pause_s = config.sync_every_s
+            except CoterieError as error:
+                index, self._failures = index + 1, self._failures + 1
+                self._report(str(error))
+                longest_s = max(_LONGEST_PAUSE_S, config.sync_every_s)
+                pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
+                pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
+            await wait_at_most(self._wanted, pause_s)
+
+    async def _connect(self, url: str) -> None:
+        config = self._runtime.config
+        async with dial(config, url) as link:
+            connection = Connection(link, self._traffic, self._changed)
+            listening = asyncio.create_task(connection.listen())
+            try:
+                await self._greet(connection)
+                await self._round(connection)
+                while not config.sync_every_s or self._disk.stopping:
+                    await asyncio.sleep(_GATHER_S)
+                    await wait_at_most(self._changed, HEARTBEAT_S)
+                    await self._round(connection)
+            finally:
+                self._connection, self._centre = None, ""
+                await cancel_and_wait([listening])
+
+    async def _greet(self, connection: Connection) -> None:
+        disk, declared, maps = self._disk, self._runtime.app.declared(MergedMap), {}
+        for name, copy in disk.copies.items():
+            copy.centre = VersionVector()
+            maps[name] = Subscribed(copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers())
+        welcome = await connection.ask(Hello(self._runtime.app.name, self.name, maps), Welcome)
+        self._connection, self._centre = connection, welcome.node
+        parked, disk.parked = disk.parked, None
+        if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):
+            disk.write_as(parked.writer)
+        for name, copy in disk.copies.items():
+            copy.centre.update(zip(maps[name].follow, welcome.numbers[name], strict=True))
+            await connection.reconcile(copy)
+
+    async def _round(self, connection: Connection) -> None:
+        self._begun += 1
+        if self._wanted.is_set():
+            self._refusals.clear()
+        self._changed.clear()
+        self._wanted.clear()
+        for name, copy in self._disk.copies.items():
+            await self._sync_map(connection, name, copy)
+        if not self._disk.copies:
+            await connection.ask(Ping(), bool)
+        self._finished, self._failures = self._begun, 0
+        if not self._refusals:
+            self._synced_at = self._runtime.ports.clock.time()
+        self._report("; ".join(str(error) for _, error in self._refusals.values()))
+
+    async def _sync_map(self, connection: Connection, name: str, copy: Copy) -> None:
+        now = self._runtime.ports.clock.monotonic()
+        if name in self._refusals and self._refusals[name][0] <= now:
+            del self._refusals[name]
+        while name not in self._refusals:
+            request, more = copy.next_upload()
+            try:
+                await connection.exchange(copy, request)
+            except (PermissionDenied, InvalidArgument) as error:
+                self._refusals[name] = now + _RETRY_REFUSED_S, error
+            else:
+                if not more:
+                    return
+        await connection.exchange(copy, Exchange(name))  # Downloads continue while uploads are refused.

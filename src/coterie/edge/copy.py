@@ -1,0 +1,187 @@
+"""`Copy`: an edge's part of one eventual map, and what the centre still lacks of it.
+
+A version vector cannot describe part of a map: after a change of subscription, it would claim that the new
+keys were seen and deleted. So an edge keeps numbers only for its own writers. For each key it stores
+
+- the *value*, which the program reads and writes;
+- the *mirror*, which is the state at the centre node that the edge last talked to;
+- *held removals*: entries that the edge has removed, and that this centre node has not received yet.
+
+What the edge has to upload is the difference between mirror and value. So it needs no log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import groupby
+
+import msgspec
+
+from ..crdt import Entries, VersionVector, unpack
+from ..crdt.counters import missed_resets
+from ..replication.log import ReplicaLog
+from ..replication.uploads import Entry, Patch, Upload
+from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Exchange
+
+__all__ = ["Copy", "Scope"]
+
+_MIRROR, _HELD = "~", "-"
+"""What the keys of the log start with, besides those of values. No map has such a name."""
+_BOOKKEEPER = 1
+"""The writer of the changes that only record what the centre has sent. Its dots never leave the edge."""
+_KEPT_WRITERS = 4
+
+
+class Scope(msgspec.Struct):
+    """What a copy is responsible for. It is stored beside the log."""
+
+    prefixes: list[str] = []
+    """The subscribed ones, and former ones while changes are waiting to be uploaded."""
+    writers: list[int] = []
+    """The edge's own writers, oldest first. It holds every live entry of theirs."""
+
+
+class Copy:
+    """Keys are the program's, without the name of the map."""
+
+    def __init__(self, log: ReplicaLog, subscribed: list[str], former: Scope) -> None:
+        self.log: ReplicaLog = log
+        self.subscribed: tuple[str, ...] = tuple(subscribed)
+        writers = [writer for writer in former.writers if writer in log.seen]
+        self.scope: Scope = Scope(sorted({*former.prefixes, *subscribed}), writers)
+        self.centre: VersionVector = VersionVector()
+        """The numbers that the centre node has of the `followed` writers."""
+        self._value = f"{log.name}/"
+        self._pending: dict[str, Patch] = {}
+        self._touched: set[str] = set()
+        self._touch([key for key, _ in log.table.items()])
+        log.listeners.append(self._touch)
+
+    def _plain(self, stored: str) -> str:
+        return stored[1:] if stored[0] in {_MIRROR, _HELD} else stored[len(self._value) :]
+
+    def _touch(self, keys: Collection[str]) -> None:
+        self._touched.update(map(self._plain, keys))
+
+    def _rows(self, kind: str) -> Iterator[tuple[str, Entries]]:
+        return ((key[1:], unpack(packed)) for key, packed in self.log.table.items(kind))
+
+    def mirror(self) -> Iterator[tuple[str, Entries]]:
+        """Yield the keys as the centre has them."""
+        return self._rows(_MIRROR)
+
+    def pending(self) -> Mapping[str, Patch]:
+        """Return what the centre lacks, by key. It includes only what is on the disk."""
+        while self._touched:
+            key = self._touched.pop()
+            if patch := Patch.between(key, self.log.get(_MIRROR + key), self.log.get(self._value + key)):
+                self._pending[key] = patch
+            else:
+                self._pending.pop(key, None)
+        return self._pending
+
+    def unknown_writers(self) -> list[int]:
+        """Return the writers whose numbers the edge needs, and has not asked this centre node for."""
+        held = {entry[1] for _, entries in self._rows(_HELD) for entry in entries}
+        return sorted(held.union(self.scope.writers) - self.centre.keys())
+
+    def next_upload(self) -> tuple[Exchange, bool]:
+        """Return a request with the oldest changes that the centre lacks, and whether more are left."""
+        pending, seen, room = self.pending(), self.log.seen, BATCH_BYTES
+        ahead = [writer for writer in self.scope.writers if seen.get(writer, 0) > self.centre[writer]]
+        unsent: dict[int, list[tuple[int, str, Entry]]] = {writer: [] for writer in ahead}
+        for key, patch in pending.items():
+            for entry in patch.added:
+                unsent[entry[1]].append((entry[2], key, entry))
+        spans, added = dict[int, tuple[int, int]](), dict[str, list[Entry]]()
+        for writer in ahead[:MAX_SPANS]:
+            last = seen[writer]
+            for number, update in groupby(sorted(unsent[writer]), lambda row: row[0]):
+                for _, key, entry in update:
+                    added.setdefault(key, []).append(entry)
+                    room -= len(key) + len(entry[0]) + len(entry[3]) + ENTRY_BYTES
+                if room <= 0:
+                    last = number
+                    break
+            spans[writer] = self.centre[writer], last
+            if room <= 0:
+                break
+        patches, left = _with_removals(pending, added)
+        more = left or room <= 0 or len(ahead) > MAX_SPANS
+        return Exchange(self.log.name, spans, patches, self.unknown_writers()), more
+
+    async def receive(self, patches: Iterable[Patch], numbers: Mapping[int, int]) -> None:
+        """Apply the `patches` that make the whole mirror current, as of the centre's `numbers`."""
+        self.centre.update(numbers)
+        # These may change although their mirror does not: the centre may have received an entry and deleted it.
+        keys = [key for key, _ in self._rows(_HELD)]
+        keys += [key for key, patch in self.pending().items() if any(map(self._arrived, patch.added))]
+        mirrors = {key: self.log.get(_MIRROR + key) for key in keys}
+        for patch in patches:
+            mirrors[patch.key] = patch.applied_to(mirrors.get(patch.key, self.log.get(_MIRROR + patch.key)))
+        await self.rebase(mirrors)
+
+    def _arrived(self, entry: Entry) -> bool:
+        return self.centre.covers(entry[1:3])
+
+    async def rebase(self, mirrors: Mapping[str, Entries]) -> None:
+        """Replace the mirrors of some keys, and put the edge's own changes on top of them."""
+        log, patches, author = self.log, list[Patch](), _BOOKKEEPER
+        # A restored disk does not know the later updates of its writers. Those count as somebody else's.
+        written = VersionVector({writer: log.next_dot(writer)[1] - 1 for writer in self.scope.writers})
+        for key, mirror in sorted(mirrors.items()):
+            places = self._value + key, _MIRROR + key, _HELD + key
+            value, former, held = (set(log.latest(place)) for place in places)
+            theirs = set(mirror)
+            removed = held | (former - value) | {each for each in theirs - value if written.covers(each[1:3])}
+            unsent = {each for each in value if written.covers(each[1:3]) and not self._arrived(each)}
+            gone = {each for each in removed - theirs if self._arrived(each)}
+            if resets := set(missed_resets(gone, unsent, mirror, log.next_dot(log.writer))):
+                author = log.writer
+            waiting = {each for each in removed - theirs - gone if not written.covers(each[1:3])}
+            new = (theirs - removed) | unsent | resets, theirs, waiting
+            patches += filter(None, map(Patch.between, places, (value, former, held), new))
+        if patches:
+            await log.upload(Upload(patches), author)
+
+    async def discard(self, prefix: str) -> int:
+        """Undo the changes that the centre lacks of the keys with `prefix`. Return the number of keys."""
+        keys, log = sorted(key for key in self.pending() if key.startswith(prefix)), self.log
+        places = [(self._value + key, _MIRROR + key) for key in keys]
+        patches = [Patch.between(value, log.latest(value), log.latest(mirror)) for value, mirror in places]
+        await log.upload(Upload(patches), _BOOKKEEPER)
+        return len(keys)
+
+    def narrow(self) -> None:
+        """Give up old writers and former prefixes, unless changes are waiting. Store `scope`, then `evict`."""
+        if not self.pending():
+            # Without all its entries, a writer is somebody else's: evicted entries must not count as removed.
+            shrinks = not all(prefix.startswith(self.subscribed) for prefix in self.scope.prefixes)
+            self.scope = Scope(list(self.subscribed), [] if shrinks else self.scope.writers[-_KEPT_WRITERS:])
+
+    async def evict(self) -> None:
+        """Drop the keys outside the scope from this edge only."""
+        prefixes, rows = tuple(self.scope.prefixes), self.log.table.items()
+        outside = [key for key, _ in rows if not self._plain(key).startswith(prefixes)]
+        if outside:
+            await self.log.upload(Upload([Patch.between(key, self.log.get(key), ()) for key in outside]), _BOOKKEEPER)
+
+
+def _with_removals(pending: Mapping[str, Patch], added: Mapping[str, list[Entry]]) -> tuple[list[Patch], bool]:
+    """Return patches that add `added` and remove what fits, and whether removals were left for lack of room.
+
+    An entry is removed together with the entry that replaces it, and never before.
+    """
+    patches, room = list[Patch](), BATCH_BYTES
+    for key in sorted(pending):
+        entries, removed = added.get(key, []), []
+        paths, whole = {entry[0] for entry in entries}, len(entries) == len(pending[key].added)
+        for each in pending[key].removed:
+            if each[0] in paths:
+                removed.append(each)
+            elif whole and room > 0:
+                removed.append(each)
+                room -= len(key) + len(each[0]) + ENTRY_BYTES
+        if entries or removed:
+            patches.append(Patch(key, entries, removed))
+    return patches, room <= 0

@@ -1,0 +1,104 @@
+"""`Disk`: the copies of an edge, and the writer that it writes as."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ..codec import record_decoder
+from ..errors import InvalidConfiguration, Unsupported
+from ..replication import MergedMap
+from ..replication.storage import Storage
+from ..runtime import Runtime
+from ..runtime.edges import parse_sync
+from ..state import StrongMap
+from .copy import Copy, Scope
+from .protocol import FIRST_WRITER, Park
+
+__all__ = ["Disk", "check_syncable"]
+
+_read_scope = record_decoder(Scope, "the subscriptions of an edge")
+_read_parked = record_decoder(Park, "the parked writer of an edge")
+
+
+def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
+    """Raise `Unsupported` unless edges can use this map."""
+    if mapping.per_tenant:
+        reason, hint = "is kept per tenant", "use a shared map with a prefix and a rule for each tenant"
+    elif isinstance(mapping, StrongMap):
+        return
+    elif mapping.consistency == "causal":
+        reason, hint = "is causal, and an edge would miss the causes outside its prefixes", "use an eventual map"
+    elif mapping.replicas:
+        reason, hint = "is partitioned, and an edge talks to one node only", "use a map without replicas="
+    else:
+        return
+    raise Unsupported(f"edge nodes cannot use the map {mapping.name!r}: it {reason}", hint=hint)
+
+
+class Disk:
+    """Each start is a new writer, unless the centre confirms that nobody else has continued the last one."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        maps, ports = runtime.app.declared(MergedMap), runtime.ports
+        self._subscribed = parse_sync(runtime.config.sync)
+        for name in self._subscribed:
+            if name not in maps:
+                hint = f"there are: {', '.join(maps) or 'none'}; strong maps need no --sync"
+                raise InvalidConfiguration(f"sync: the app declares no eventual map {name!r}", hint=hint)
+            check_syncable(maps[name])
+        directory = runtime.config.edge_directory(runtime.app.name)
+        families = {name: each.encrypt for name, each in maps.items()}
+        self.storage: Storage = Storage(directory, families, entropy=ports.entropy, now=ports.clock.time)
+        self.copies: dict[str, Copy] = {}
+        self.writer: int = FIRST_WRITER + self.storage.new_writer()
+        self.parked: Park | None = None
+        """The writer of the last start, if this one may ask to continue it."""
+        self.stopping: bool = False
+        """From now on, writes are refused: the writer is about to be parked."""
+
+    async def open(self) -> None:
+        """Load the copies, and adjust them to the subscriptions."""
+        storage = self.storage
+        await storage.open()
+        parked = _read_parked(stored) if (stored := storage.meta.get("parked")) else None
+        await storage.put_meta("parked", b"")
+        for name in storage.families:
+            former = _read_scope(stored) if (stored := storage.meta.get(f"scope/{name}")) else Scope()
+            copy = Copy(storage.log(name), self._subscribed.get(name, []), former)
+            copy.narrow()
+            if parked is not None and parked.writer not in copy.scope.writers:
+                if parked.writer in copy.log.seen:
+                    parked = None  # The copy has given it up.
+                else:
+                    copy.scope.writers.append(parked.writer)
+            copy.scope.writers.append(self.writer)
+            await storage.put_meta(f"scope/{name}", msgspec.msgpack.encode(copy.scope))
+            await copy.evict()
+            if copy.scope.prefixes:
+                self.copies[name] = copy
+        self.parked = parked
+        self.write_as(self.writer)
+
+    @property
+    def has_written(self) -> bool:
+        """Whether the current writer has made an update."""
+        return any(self.writer in copy.log.seen for copy in self.copies.values())
+
+    def write_as(self, writer: int) -> None:
+        """Make all further updates as `writer`."""
+        self.writer = writer
+        for copy in self.copies.values():
+            copy.log.writer = writer
+
+    async def park(self, park: Park) -> None:
+        """Remember the token with which the next start may continue as this writer."""
+        await self.storage.put_meta("parked", msgspec.msgpack.encode(park))
+
+    async def maintain(self) -> None:
+        """Keep memory and files within their bounds."""
+        for log in self.storage.logs.values():
+            log.truncate(log.seen)
+        await self.storage.maintain()
