@@ -140,7 +140,9 @@ _NODE = (
         callback=lambda _context, _option, given: ",".join(given) or None,
         help="What an edge keeps a copy of. May be repeated.",
     ),
-    click.option("--sync-every-s", type=float, metavar="SECONDS", help="How long an edge sleeps after a sync."),
+    click.option(
+        "--sync-every-s", type=float, metavar="SECONDS", help="How long an edge sleeps after a sync."
+    ),
     click.option("--edge-token", metavar="TOKEN", help="An edge's API key (better: COTERIE_EDGE_TOKEN)."),
     click.option("--edge-ca", metavar="FILE", help="The roots by which an edge verifies the centre."),
     click.option("--edge-certificate", metavar="FILE", help="An edge's client certificate and its key."),

@@ -27,16 +27,15 @@ def coordination_of(runtime: Runtime) -> Coordination:
     """Return what locks and schedules need, on the Store of `runtime`."""
     ports = runtime.ports
     return Coordination(
-            ports.store,
-            runtime.app.name,
-            clock=ports.clock,
-            entropy=ports.entropy,
-            node=runtime.name,
-            lease_s=runtime.lease_s,
-            operations=runtime.operations,
-            results=runtime.results,
-        )
-
+        ports.store,
+        runtime.app.name,
+        clock=ports.clock,
+        entropy=ports.entropy,
+        node=runtime.name,
+        lease_s=runtime.lease_s,
+        operations=runtime.operations,
+        results=runtime.results,
+    )
 
 
 class CoordinationBlock(Block):

@@ -130,15 +130,19 @@ class Counter(Mergeable):
         return self.value
 
 
-def missed_resets(gone: Iterable[Entry], unsent: Iterable[Entry], theirs: Iterable[Entry], dot: Dot) -> Iterator[Entry]:
+def missed_resets(
+    gone: Iterable[Entry], unsent: Iterable[Entry], theirs: Iterable[Entry], dot: Dot
+) -> Iterator[Entry]:
     """Yield tombstones for the runs that an edge node has continued while the centre reset them.
 
     The centre collects its own tombstones without waiting for edges. But only a reset removes an edge's total
-    without a successor: the total is `gone` from the centre's entries, `theirs`, and its successor is `unsent`.
+    without a successor: the total is `gone` from `theirs`, and its successor is still `unsent`.
     """
 
     def runs(entries: Iterable[Entry]) -> dict[tuple[bytes, int, int], Entry]:
-        totals = (each for each in entries if each[0].endswith(paths.COUNTER) and paths.head(each[0]) == each[0])
+        totals = (
+            each for each in entries if each[0].endswith(paths.COUNTER) and paths.head(each[0]) == each[0]
+        )
         return {(each[0], each[1], read_total(each[3])[0]): each for each in totals}
 
     ended = runs(gone)

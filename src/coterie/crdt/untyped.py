@@ -107,19 +107,23 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
 
 
 def collect(
-    entries: Entries, dot: Dot, stable: VersionVector, ended: Container[int] = ()
+    entries: Entries, dot: Dot, stable: VersionVector, ended: Container[int] = (), *, only_resets: bool = False
 ) -> tuple[Delta | None, Entries]:
     """Remove tombstones and history that nobody needs, and fold the counter totals of `ended` writers.
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
-    One call does a bounded amount, so repeat it until it returns no delta.
+    One call does a bounded amount, so repeat it until it returns no delta. With `only_resets`, it removes only
+    the tombstones of counters.
     """
     draft, room = Draft(entries, dot), _MAX_COLLECTED_BYTES
     for value in _values(draft):
         if isinstance(value, Counter):
-            value._fold(stable, ended)
+            if not only_resets:
+                value._fold(stable, ended)
             draft.drop(entry for entry in value._spent() if stable.covers(entry[1:3]))
+        elif only_resets:
+            continue
         elif isinstance(value, Ordered):
             value._truncate(stable)
         elif isinstance(value, RemoveWinsSet):

@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Collection
 from typing import Any, NoReturn, TypeVar
 
-from ..context import current
 from ..crdt import Delta, Dot, Entries, unpack
 from ..errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
 from ..ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
-from ..replication import MergedMap
+from ..replication.maps import MergedMap
 from ..replication.access import quorum_s
 from ..replication.local import Row, State
 from ..replication.log import Mutator, ReplicaLog
@@ -43,7 +42,7 @@ class CentreOnly:
 
 
 class EdgeAccess:
-    """The binding of eventual maps; see `coterie.replication.access.Access`. The centre is the second replica."""
+    """The binding of eventual maps, in place of `Access`. The centre is the second replica."""
 
     def __init__(self, runtime: Runtime, disk: Disk, edge: Edge) -> None:
         self.operations: Operations = runtime.operations
@@ -58,7 +57,7 @@ class EdgeAccess:
             check_syncable(mapping)
             raise InvalidArgument(
                 f"this edge does not sync {f'{key!r} of' if key else 'all of'} the map {mapping.name!r}",
-                hint=f"its prefixes are: {', '.join(prefixes) or 'none'}; add one with --sync {mapping.name}=PREFIX",
+                hint=f"its prefixes are: {', '.join(prefixes) or 'none'}; add one with --sync",
             )
         if quorum > 2:
             raise InvalidArgument("on an edge, read= and write= are 1 (the edge) or 2 (also a centre node)")
@@ -80,7 +79,9 @@ class EdgeAccess:
         def bounded(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             delta, entries = mutate(entries, dot)
             added = [change for change in (delta.changes if delta else ()) if change[2] is not None]
-            size = sum((len(path) + ENTRY_BYTES) * (1 + len(old)) + len(new or b"") for path, old, new in added)
+            size = sum(
+                (len(path) + ENTRY_BYTES) * (1 + len(old)) + len(new or b"") for path, old, new in added
+            )
             if size > _MAX_UPDATE_BYTES:
                 raise TooLarge(f"an update of {key!r} is too large to upload", hint="split it into several")
             return delta, entries
@@ -149,7 +150,11 @@ class CentreStore(CentreOnly):
 
     async def commit(self, commit: Commit) -> int:
         validate_commit(commit, self.guarantees)
-        key, *others = {*commit.deletes, *(put.key for put in commit.puts), *(each.key for each in commit.checks)}
+        key, *others = {
+            *commit.deletes,
+            *(put.key for put in commit.puts),
+            *(each.key for each in commit.checks),
+        }
         if others or commit.fences or not (commit.puts or commit.deletes):
             raise Unsupported(
                 f"an edge node changes one key of the strong map {self._name!r} at a time",

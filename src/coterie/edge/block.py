@@ -13,7 +13,7 @@ from ..context import current
 from ..coordination.block import coordination_of
 from ..coordination.coordination import Coordination
 from ..coordination.schedule import Job, JobRunner, Tick
-from ..replication import MergedMap
+from ..replication.maps import MergedMap
 from ..runtime import Block, Runtime
 from ..runtime.declarations import Startable
 from ..state import StrongMap
@@ -54,7 +54,9 @@ class EdgeBlock(Block):
         await self._disk.open()
         self.edge = bindings[Edge] = Edge(runtime, self._disk)
         self._opened = True
-        bindings.update(dict.fromkeys(app.declared(MergedMap).values(), EdgeAccess(runtime, self._disk, self.edge)))
+        bindings.update(
+            dict.fromkeys(app.declared(MergedMap).values(), EdgeAccess(runtime, self._disk, self.edge))
+        )
         for name, declared in app.declared(StrongMap).items():
             store: Any = CentreStore(runtime, self.edge, name)
             bindings[declared] = MapBinding(
@@ -76,6 +78,16 @@ class EdgeBlock(Block):
             if isinstance(declared, Hashable):
                 bindings.setdefault(declared, CentreOnly(f"the {what} {declared.name!r}{where}"))
 
+    async def prepare(self) -> None:
+        """Runs after the services have bound their clients, which include those of actors."""
+        app: Any = self.runtime.app
+        if "actors" in app.features:
+            from ..actors.spec import ActorSpec
+
+            for spec in app.declared(ActorSpec).values():
+                clients = (spec.service, *(each for each in app.tuned if each.service is spec.service))
+                self.runtime.bindings.update(dict.fromkeys(clients, CentreOnly("actors")))
+
     async def _keep_maintaining(self) -> None:
         while True:
             await asyncio.sleep(5)
@@ -85,7 +97,9 @@ class EdgeBlock(Block):
         for job in self.runtime.app.declared(Job).values():
             function: object = job.function
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.
-                self._jobs.run(f"the schedule of {job.name!r}", JobRunner(_unjournaled(job), self._schedules).run)
+                self._jobs.run(
+                    f"the schedule of {job.name!r}", JobRunner(_unjournaled(job), self._schedules).run
+                )
 
     async def retire(self) -> None:
         await self._jobs.stop()
@@ -105,12 +119,16 @@ class EdgeBlock(Block):
         await self._disk.storage.close()
 
     def status(self) -> Mapping[str, Any]:
-        return msgspec.structs.asdict(self.edge.status())
+        facts = msgspec.structs.asdict(status := self.edge.status())
+        del facts["problem"], facts["synced_at"]
+        return facts | {"centre": status.centre or "(offline)"} | ({"warning": status.problem} if status.problem else {})
 
     def collect(self) -> Iterable[Family]:
         status = self.edge.status()
         yield from Traffic(status.bytes_sent, status.bytes_received).families(connections=bool(status.centre))
-        yield gauge("coterie_edge_pending_keys", "Keys with changes that the centre lacks.", status.pending_keys)
+        yield gauge(
+            "coterie_edge_pending_keys", "Keys with changes that the centre lacks.", status.pending_keys
+        )
 
 
 def _unjournaled(job: Job) -> Job:

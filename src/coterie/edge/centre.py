@@ -11,8 +11,8 @@ from typing import Any
 from ..background import Background
 from ..context import Principal
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from ..ports.usage import Usage
-from ..replication import MergedMap, ReplicationBlock
+from ..replication.maps import MergedMap
+from ..replication.block import ReplicationBlock
 from ..runtime import Block, Runtime
 from ..state import StrongMap
 from ..telemetry import Family
@@ -42,8 +42,12 @@ class CentreBlock(Block):
                 hint = f"there are: {', '.join(declared) or 'none'}"
                 raise InvalidConfiguration(f"edge_maps: the app declares no map {name!r}", hint=hint)
             check_syncable(declared[name])
-        self.merged: dict[str, MergedMap[Any]] = {n: m for n, m in app.declared(MergedMap).items() if n in names}
-        self.strong: dict[str, StrongMap[Any]] = {n: m for n, m in app.declared(StrongMap).items() if n in names}
+        self.merged: dict[str, MergedMap[Any]] = {
+            n: m for n, m in app.declared(MergedMap).items() if n in names
+        }
+        self.strong: dict[str, StrongMap[Any]] = {
+            n: m for n, m in app.declared(StrongMap).items() if n in names
+        }
         self.registry: Registry = Registry(runtime)
         self.traffic: Traffic = Traffic()
         self._sessions: dict[Session, Callable[[], None]] = {}
@@ -55,16 +59,22 @@ class CentreBlock(Block):
         runtime.control.answer("edges", lambda: [each.record for each in self._sessions if each.record.name])
 
     @contextmanager
-    def admit(self, who: Principal | None, end: Callable[[], None], limit: int) -> Generator[Session, None, None]:
+    def admit(
+        self, who: Principal | None, end: Callable[[], None], limit: int
+    ) -> Generator[Session, None, None]:
         """Make room for one of at most `limit` edges. `end` is called when the node shuts down."""
         session = Session(self, who)
         principal = session.record.principal
         if not self._serving:
             raise Unavailable("the node is starting or shutting down", outcome=Outcome.NOT_APPLIED)
         if len(self._sessions) >= limit:
-            raise Overloaded(f"{limit} edges are connected, which is the limit", hint="raise [gateway] max_edges")
+            raise Overloaded(
+                f"{limit} edges are connected, which is the limit", hint="raise [gateway] max_edges"
+            )
         if who is not None and self._per_principal[principal] >= MAX_PER_PRINCIPAL:
-            raise Overloaded(f"{who} has {MAX_PER_PRINCIPAL} connections", hint="give each edge its own credential")
+            raise Overloaded(
+                f"{who} has {MAX_PER_PRINCIPAL} connections", hint="give each edge its own credential"
+            )
         self._sessions[session] = end
         self._per_principal[principal] += 1
         try:
@@ -78,16 +88,21 @@ class CentreBlock(Block):
 
     def feeds(self, name: str) -> Feeds:
         """Return the feeds of a map. Raises `Unavailable` while this node is catching up with its peers."""
-        local = self.runtime.block(ReplicationBlock).local
-        assert local is not None  # noqa: S101 - this is a node, and it has the map
+        sync = self.runtime.block(ReplicationBlock).sync
+        if sync is None or not sync.serves(name):
+            raise Unavailable(f"{self.runtime.name} is still catching up with its peers")
         if name not in self._feeds:
-            self._feeds[name] = Feeds(local.log(name, strict=True))
+            self._feeds[name] = Feeds(sync.log(name), sync)
         return self._feeds[name]
 
     def remember(self, session: Session) -> None:
         """Save the record of an edge soon. Only reports use it, so no sync waits for the Store."""
         if session.record.name and not self._unsaved.full():
             self._unsaved.put_nowait((session.record, session.who))
+
+    async def open(self) -> None:
+        if self.merged:
+            self.runtime.block(ReplicationBlock).edge_maps.update(self.merged)
 
     async def run(self) -> None:
         self._serving = True

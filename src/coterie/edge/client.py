@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,8 +15,8 @@ import msgspec
 from ..background import Background, backoff_s, cancel_and_wait, wait_at_most
 from ..context import current
 from ..crdt import VersionVector
-from ..errors import CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from ..replication import MergedMap
+from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
+from ..replication.maps import MergedMap
 from ..runtime import Runtime
 from .connection import Connection
 from .copy import Copy
@@ -33,6 +34,8 @@ _GATHER_S = 0.02
 """Changes within this time share a message."""
 _LONGEST_PAUSE_S = 30.0
 _RETRY_REFUSED_S = 300.0
+PATIENCE_S = 60.0
+"""How long an edge looks for a node that has all it has seen. The only such node may be gone for good."""
 
 
 class EdgeStatus(msgspec.Struct, frozen=True):
@@ -60,7 +63,9 @@ class Edge:
 
     def __init__(self, runtime: Runtime, disk: Disk) -> None:
         self.name: str = runtime.config.name or socket.gethostname()[:64]
-        self.prefixes: Mapping[str, tuple[str, ...]] = {name: each.subscribed for name, each in disk.copies.items()}
+        self.prefixes: Mapping[str, tuple[str, ...]] = {
+            name: each.subscribed for name, each in disk.copies.items()
+        }
         """The prefixes that it subscribes to, by the name of the map."""
         self._runtime, self._disk = runtime, disk
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=_LONGEST_PAUSE_S)
@@ -69,9 +74,12 @@ class Edge:
         self._centre = self._problem = ""
         self._synced_at: float | None = None
         self._traffic = Traffic()
+        self._give_up_at = math.inf
         self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._begun = self._finished = self._failures = 0  # A round syncs every map once.
-        self._refusals: dict[str, tuple[float, CoterieError]] = {}  # By map, with the time of the next attempt.
+        self._refusals: dict[
+            str, tuple[float, CoterieError]
+        ] = {}  # By map, with the time of the next attempt.
         disk.storage.on_write = self._changed.set
 
     def status(self) -> EdgeStatus:
@@ -81,7 +89,7 @@ class Edge:
         return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)
 
     async def sync(self, *, timeout_s: float = 30.0) -> None:
-        """Return once a centre node has all earlier writes on its disk, and this edge has that node's changes.
+        """Return once a centre node has all earlier writes on disk, and this edge has its changes.
 
         It connects at once if necessary. Raises `Unavailable` if the edge is asleep or the time runs out, and
         the centre's error if that refuses a change. Either way, the edge keeps its writes.
@@ -92,7 +100,9 @@ class Edge:
         self._wanted.set()
         self._changed.set()
         if not await self._until(lambda: self._finished >= needed, timeout_s):
-            raise Unavailable(f"the edge did not sync in {timeout_s:.3g} s: {self._problem or 'it is still trying'}")
+            raise Unavailable(
+                f"the edge did not sync in {timeout_s:.3g} s: {self._problem or 'it is still trying'}"
+            )
         for _, error in self._refusals.values():
             raise error
 
@@ -149,7 +159,10 @@ class Edge:
     def _report(self, problem: str) -> None:
         """Log a problem when it is new, and wake whoever waits for a sync."""
         if problem != self._problem and self._failures <= 8:
-            _log.warning("%s", f"the edge cannot sync, and keeps trying: {problem}" if problem else "the edge is in sync")
+            _log.warning(
+                "%s",
+                f"the edge cannot sync, and keeps trying: {problem}" if problem else "the edge is in sync",
+            )
         self._problem = problem
         self._progress.set()
         self._progress.clear()
@@ -189,16 +202,26 @@ class Edge:
 
     async def _greet(self, connection: Connection) -> None:
         disk, declared, maps = self._disk, self._runtime.app.declared(MergedMap), {}
+        now = self._runtime.ports.clock.monotonic()
         for name, copy in disk.copies.items():
+            await copy.log.flush()  # The last connection may have ended in the middle of a write.
             copy.centre = VersionVector()
-            maps[name] = Subscribed(copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers())
-        welcome = await connection.ask(Hello(self._runtime.app.name, self.name, maps), Welcome)
-        self._connection, self._centre = connection, welcome.node
+            horizon = copy.scope.horizon if now < self._give_up_at else {}
+            maps[name] = Subscribed(
+                copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers(), horizon
+            )
+        try:
+            welcome = await connection.ask(Hello(self._runtime.app.name, self.name, maps), Welcome)
+        except Conflict:
+            self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
+            raise
+        self._connection, self._centre, self._give_up_at = connection, welcome.node, math.inf
         parked, disk.parked = disk.parked, None
         if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):
             disk.write_as(parked.writer)
         for name, copy in disk.copies.items():
             copy.centre.update(zip(maps[name].follow, welcome.numbers[name], strict=True))
+            await copy.save(welcome.horizons[name])
             await connection.reconcile(copy)
 
     async def _round(self, connection: Connection) -> None:

@@ -116,12 +116,22 @@ class Connection:
         """Download the keys that differ. Each page is stored at once, so it is never downloaded again."""
         while ranges:
             keys = [key for span in ranges for key in digests.keys(span)]
-            page = await self.ask(Fetch(copy.log.name, ranges, [digests.by_key[key] for key in keys]), Fetched)
-            mirrors = {keys[index]: EMPTY for index in page.outdated if not page.next or keys[index] < page.next}
+            page = await self.ask(
+                Fetch(copy.log.name, ranges, [digests.by_key[key] for key in keys]), Fetched
+            )
+            mirrors = {
+                keys[index]: EMPTY for index in page.outdated if not page.next or keys[index] < page.next
+            }
             await copy.rebase(mirrors | {patch.key: Entries.of(patch.added) for patch in page.keys})
-            ranges = [(max(low, page.next), high) for low, high in ranges if page.next and not "" < high <= page.next]
+            ranges = [
+                (max(low, page.next), high)
+                for low, high in ranges
+                if page.next and not "" < high <= page.next
+            ]
 
     async def exchange(self, copy: Copy, request: Exchange) -> None:
         """Upload what `request` holds, and take in the changes of the centre."""
         changes = await self.ask(request, Changes)
+        if request.patches or changes.patches:
+            await copy.save(changes.horizon)
         await copy.receive(request.patches + changes.patches, changes.numbers)

@@ -17,13 +17,15 @@ from itertools import groupby
 
 import msgspec
 
+from ..codec import record_decoder
 from ..crdt import Entries, VersionVector, unpack
 from ..crdt.counters import missed_resets
 from ..replication.log import ReplicaLog
+from ..replication.storage import Storage
 from ..replication.uploads import Entry, Patch, Upload
-from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Exchange
+from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Exchange, Horizon
 
-__all__ = ["Copy", "Scope"]
+__all__ = ["Copy"]
 
 _MIRROR, _HELD = "~", "-"
 """What the keys of the log start with, besides those of values. No map has such a name."""
@@ -39,18 +41,26 @@ class Scope(msgspec.Struct):
     """The subscribed ones, and former ones while changes are waiting to be uploaded."""
     writers: list[int] = []
     """The edge's own writers, oldest first. It holds every live entry of theirs."""
+    horizon: Horizon = {}
+    """A centre node that has not seen this would take the edge back in time."""
+
+
+_read_scope = record_decoder(Scope, "the subscriptions of an edge")
 
 
 class Copy:
     """Keys are the program's, without the name of the map."""
 
-    def __init__(self, log: ReplicaLog, subscribed: list[str], former: Scope) -> None:
+    def __init__(self, storage: Storage, name: str, subscribed: list[str]) -> None:
+        log = storage.log(name)
+        former = _read_scope(stored) if (stored := storage.meta.get(f"scope/{name}")) else Scope()
+        self._storage = storage
         self.log: ReplicaLog = log
         self.subscribed: tuple[str, ...] = tuple(subscribed)
         writers = [writer for writer in former.writers if writer in log.seen]
-        self.scope: Scope = Scope(sorted({*former.prefixes, *subscribed}), writers)
+        self.scope: Scope = Scope(sorted({*former.prefixes, *subscribed}), writers, former.horizon)
         self.centre: VersionVector = VersionVector()
-        """The numbers that the centre node has of the `followed` writers."""
+        """The numbers that the centre node has of the writers that the edge follows."""
         self._value = f"{log.name}/"
         self._pending: dict[str, Patch] = {}
         self._touched: set[str] = set()
@@ -113,7 +123,7 @@ class Copy:
     async def receive(self, patches: Iterable[Patch], numbers: Mapping[int, int]) -> None:
         """Apply the `patches` that make the whole mirror current, as of the centre's `numbers`."""
         self.centre.update(numbers)
-        # These may change although their mirror does not: the centre may have received an entry and deleted it.
+        # These may change although their mirror does not: an entry may have come and gone in the centre.
         keys = [key for key, _ in self._rows(_HELD)]
         keys += [key for key, patch in self.pending().items() if any(map(self._arrived, patch.added))]
         mirrors = {key: self.log.get(_MIRROR + key) for key in keys}
@@ -153,21 +163,31 @@ class Copy:
         return len(keys)
 
     def narrow(self) -> None:
-        """Give up old writers and former prefixes, unless changes are waiting. Store `scope`, then `evict`."""
+        """Give up old writers and former prefixes, unless changes are waiting. Then `save` and `evict`."""
         if not self.pending():
             # Without all its entries, a writer is somebody else's: evicted entries must not count as removed.
             shrinks = not all(prefix.startswith(self.subscribed) for prefix in self.scope.prefixes)
-            self.scope = Scope(list(self.subscribed), [] if shrinks else self.scope.writers[-_KEPT_WRITERS:])
+            self.scope.prefixes = list(self.subscribed)
+            self.scope.writers = [] if shrinks else self.scope.writers[-_KEPT_WRITERS:]
+
+    async def save(self, horizon: Horizon) -> None:
+        """Store the scope, with a new horizon."""
+        self.scope.horizon = horizon
+        await self._storage.put_meta(f"scope/{self.log.name}", msgspec.msgpack.encode(self.scope))
 
     async def evict(self) -> None:
         """Drop the keys outside the scope from this edge only."""
         prefixes, rows = tuple(self.scope.prefixes), self.log.table.items()
         outside = [key for key, _ in rows if not self._plain(key).startswith(prefixes)]
         if outside:
-            await self.log.upload(Upload([Patch.between(key, self.log.get(key), ()) for key in outside]), _BOOKKEEPER)
+            await self.log.upload(
+                Upload([Patch.between(key, self.log.get(key), ()) for key in outside]), _BOOKKEEPER
+            )
 
 
-def _with_removals(pending: Mapping[str, Patch], added: Mapping[str, list[Entry]]) -> tuple[list[Patch], bool]:
+def _with_removals(
+    pending: Mapping[str, Patch], added: Mapping[str, list[Entry]]
+) -> tuple[list[Patch], bool]:
     """Return patches that add `added` and remove what fits, and whether removals were left for lack of room.
 
     An entry is removed together with the entry that replaces it, and never before.

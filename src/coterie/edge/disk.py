@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from ..codec import record_decoder
+from ..crdt import Kind
+from ..crdt.sequences import Ordered
 from ..errors import InvalidConfiguration, Unsupported
-from ..replication import MergedMap
+from ..replication.maps import MergedMap
 from ..replication.storage import Storage
 from ..runtime import Runtime
 from ..runtime.edges import parse_sync
 from ..state import StrongMap
-from .copy import Copy, Scope
+from .copy import Copy
 from .protocol import FIRST_WRITER, Park
 
 __all__ = ["Disk", "check_syncable"]
 
-_read_scope = record_decoder(Scope, "the subscriptions of an edge")
 _read_parked = record_decoder(Park, "the parked writer of an edge")
 
 
@@ -30,12 +30,21 @@ def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
     elif isinstance(mapping, StrongMap):
         return
     elif mapping.consistency == "causal":
-        reason, hint = "is causal, and an edge would miss the causes outside its prefixes", "use an eventual map"
+        reason, hint = (
+            "is causal, and an edge would miss the causes outside its prefixes",
+            "use an eventual map",
+        )
     elif mapping.replicas:
         reason, hint = "is partitioned, and an edge talks to one node only", "use a map without replicas="
+    elif _has_documents(mapping.kind):
+        reason, hint = "holds Text or a Sequence, which the centre cannot check safely", "use another type"
     else:
         return
     raise Unsupported(f"edge nodes cannot use the map {mapping.name!r}: it {reason}", hint=hint)
+
+
+def _has_documents(kind: Kind[Any]) -> bool:
+    return issubclass(kind.cls, Ordered) or any(map(_has_documents, kind.fields.values()))
 
 
 class Disk:
@@ -66,8 +75,7 @@ class Disk:
         parked = _read_parked(stored) if (stored := storage.meta.get("parked")) else None
         await storage.put_meta("parked", b"")
         for name in storage.families:
-            former = _read_scope(stored) if (stored := storage.meta.get(f"scope/{name}")) else Scope()
-            copy = Copy(storage.log(name), self._subscribed.get(name, []), former)
+            copy = Copy(storage, name, self._subscribed.get(name, []))
             copy.narrow()
             if parked is not None and parked.writer not in copy.scope.writers:
                 if parked.writer in copy.log.seen:
@@ -75,7 +83,7 @@ class Disk:
                 else:
                     copy.scope.writers.append(parked.writer)
             copy.scope.writers.append(self.writer)
-            await storage.put_meta(f"scope/{name}", msgspec.msgpack.encode(copy.scope))
+            await copy.save(copy.scope.horizon)
             await copy.evict()
             if copy.scope.prefixes:
                 self.copies[name] = copy

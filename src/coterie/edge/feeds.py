@@ -1,4 +1,4 @@
-"""What a centre node remembers for a connected edge: the keys that have changed since it last told the edge."""
+"""What a centre node remembers for a connected edge: the keys that have changed since its last answer."""
 
 from __future__ import annotations
 
@@ -10,8 +10,19 @@ import msgspec
 from ..crdt import Entries
 from ..errors import Overloaded, ProtocolError
 from ..replication.log import ReplicaLog
+from ..replication.sync import Synchronizer
 from ..replication.uploads import Patch
-from .protocol import BATCH_BYTES, MAX_FOLLOWED, MAX_REQUEST_BYTES, Changes, Compare, Fetch, Fetched
+from .protocol import (
+    BATCH_BYTES,
+    FIRST_WRITER,
+    MAX_FOLLOWED,
+    MAX_REQUEST_BYTES,
+    Changes,
+    Compare,
+    Fetch,
+    Fetched,
+    Horizon,
+)
 from .ranges import Digests
 
 __all__ = ["Feed", "Feeds"]
@@ -22,7 +33,10 @@ MAX_BEHIND_KEYS = 20_000
 class Feeds:
     """The feeds of one map. A change costs time only for the edges that subscribe to its key."""
 
-    def __init__(self, log: ReplicaLog) -> None:
+    def __init__(self, log: ReplicaLog, sync: Synchronizer) -> None:
+        self._sync = sync
+        self._revision = 0
+        self._horizon: Horizon = {}
         self.log: ReplicaLog = log
         self._before = log.table.copy()
         self._by_prefix: dict[str, dict[Feed, None]] = {}
@@ -43,6 +57,14 @@ class Feeds:
                 del self._by_prefix[prefix]
         self._lengths -= Counter(map(len, feed.prefixes))
 
+    def horizon(self) -> Horizon:
+        """Return what another node must have seen to be as current as this one."""
+        raised, self._revision = self.log.raised_since(self._revision), self.log.revision
+        vectors = self._sync.vectors(self.log.name).values()
+        dots = (dot for dot in (self._horizon | raised).items() if dot[0] < FIRST_WRITER)
+        self._horizon = dict(dot for dot in dots if not all(each and each.covers(dot) for each in vectors))
+        return self._horizon
+
     def _changed(self, keys: Collection[str]) -> None:
         for stored in keys:
             key, before = stored.partition("/")[2], self._before.entries(stored)
@@ -55,12 +77,13 @@ class Feeds:
 class Feed:
     """One edge's view of one map. It stays a snapshot until `changes` moves it to the present."""
 
-    def __init__(self, log: ReplicaLog, prefixes: Collection[str], changed: Callable[[], None]) -> None:
-        self.log: ReplicaLog = log
+    def __init__(self, feeds: Feeds, prefixes: Collection[str], changed: Callable[[], None]) -> None:
+        self._feeds = feeds
+        self.log: ReplicaLog = feeds.log
         self.prefixes: tuple[str, ...] = tuple(sorted(set(prefixes)))
         self.behind: dict[str, Entries] = {}
         """The state that the edge has of each key that has changed since."""
-        self.base: str = f"{log.name}/"
+        self.base: str = f"{self.log.name}/"
         self._changed = changed
         self._numbers: dict[int, int] = {}
         self._digests: Digests | None = None
@@ -77,7 +100,9 @@ class Feed:
 
     def _check(self, *, too_large: bool = False) -> None:
         if too_large or len(self.behind) >= MAX_BEHIND_KEYS:
-            raise Overloaded(f"the edge has fallen behind on {self.log.name!r}, and will compare its keys again")
+            raise Overloaded(
+                f"the edge has fallen behind on {self.log.name!r}, and will compare its keys again"
+            )
 
     def _rows(self) -> Iterator[tuple[str, Entries]]:
         for prefix in self.prefixes:
@@ -111,10 +136,12 @@ class Feed:
             else:
                 page.append(Patch(key, list(self.get(key)), []))
                 room -= len(msgspec.msgpack.encode(page[-1]))
-        return Fetched(page, [index for index, each in enumerate(request.digests) if each in unmatched], following)
+        return Fetched(
+            page, [index for index, each in enumerate(request.digests) if each in unmatched], following
+        )
 
     def numbers(self, follow: Collection[int]) -> dict[int, int]:
-        """Return the numbers of the writers in `follow`, and of those followed before if they have changed."""
+        """Return the numbers of the writers in `follow`, and those of earlier ones that have changed."""
         told = self._numbers | dict.fromkeys(follow, -1)
         if len(told) > MAX_FOLLOWED:
             raise ProtocolError(f"an edge follows more than {MAX_FOLLOWED:,} writers")
@@ -132,4 +159,4 @@ class Feed:
                 patches.append(patch)
                 size += len(msgspec.msgpack.encode(patch))
                 self._check(too_large=size > MAX_REQUEST_BYTES)
-        return Changes(patches, self.numbers(follow))
+        return Changes(patches, self.numbers(follow), self._feeds.horizon() if patches or uploaded else {})

@@ -31,7 +31,7 @@ MAX_FOLLOWED = 20_000
 ENTRY_BYTES = 24
 """The most that an entry takes besides its path and its content."""
 HEARTBEAT_S = 25.0
-"""How often an idle edge sends a request. Proxies commonly close a connection after 30 or 60 silent seconds."""
+"""How often an idle edge sends a request. Proxies often close a connection after 30 or 60 silent seconds."""
 SILENCE_S = 60.0
 """How long an edge waits for an answer. The centre waits twice as long for the next request."""
 CHANGED = b""
@@ -42,6 +42,8 @@ EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
 Key: TypeAlias = Annotated[str, Meta(max_length=1024)]
 Followed: TypeAlias = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
 """Writers whose numbers the edge needs. The rest of the centre's version vector never travels."""
+Horizon: TypeAlias = dict[Writer, int]
+"""The numbers of the centre's own writers that one node has, and others may lack. Usually there are none."""
 Range: TypeAlias = tuple[Key, Key]
 """The keys from the first one up to, but excluding, the second one. An empty second key means no bound."""
 
@@ -81,6 +83,7 @@ class Subscribed(Message, frozen=True):
     prefixes: Annotated[list[Key], Meta(min_length=1, max_length=1024)]
     kind: dict[str, str]
     follow: Followed
+    horizon: Horizon
 
 
 class Hello(Message, frozen=True, tag=1):
@@ -96,6 +99,7 @@ class Welcome(Message, frozen=True):
 
     node: str
     numbers: dict[str, list[int]]
+    horizons: dict[str, Horizon]
 
 
 class Ping(Message, frozen=True, tag=0):
@@ -139,6 +143,7 @@ class Changes(Message, frozen=True):
 
     patches: list[Patch]
     numbers: dict[int, int]
+    horizon: Horizon
 
 
 class Park(Message, frozen=True, tag=5):

@@ -7,9 +7,9 @@ absent edge, and any centre node can answer.
 from __future__ import annotations
 
 import asyncio
-from hashlib import blake2b
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
+from hashlib import blake2b
 from itertools import accumulate, pairwise
 from operator import xor
 

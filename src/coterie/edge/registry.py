@@ -13,7 +13,7 @@ from ..errors import Conflict, PermissionDenied, Unavailable
 from ..ports.store import ABSENT, Check, Commit, Put, version_of
 from ..replication.roster import digest_of
 from ..runtime import Attempts, Runtime
-from ..runtime.reading import scan_all
+from ..runtime.reading import read_all
 
 __all__ = ["EdgeRecord", "Registry"]
 
@@ -81,7 +81,9 @@ class Registry:
     async def claim(self, writer: int, who: Principal | None) -> None:
         """Give a new writer to `who` for good. Raises `PermissionDenied` if it is somebody else's."""
         if writer not in self._owners:
-            stored = await self._create(f"{self._prefix}writer/{writer}", _encode(_Owner(_identity(who))), who)
+            stored = await self._create(
+                f"{self._prefix}writer/{writer}", _encode(_Owner(_identity(who))), who
+            )
             self._owners[writer] = _read_owner(stored).identity
         if who is not None and self._owners[writer] != who.identity:
             raise PermissionDenied(
@@ -109,10 +111,10 @@ class Registry:
 
     async def records(self) -> list[EdgeRecord]:
         """Return all edges that were seen in the last 90 days."""
-        return [_read_record(entry.value) async for entry in scan_all(self._store, f"{self._prefix}seen/")]
+        return [_read_record(entry.value) for entry in await read_all(self._store, f"{self._prefix}seen/")]
 
     async def sweep(self) -> None:
         """Delete the records of edges that have been away for 90 days. They can still return."""
-        async for entry in scan_all(self._store, f"{self._prefix}seen/"):
+        for entry in await read_all(self._store, f"{self._prefix}seen/"):
             if _read_record(entry.value).seen_at < self._ports.clock.time() - _FORGET_AFTER_S:
                 await self._store.commit(Commit((), (entry.key,)))

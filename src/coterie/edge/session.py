@@ -8,18 +8,16 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import msgspec
-
 from ..background import cancel_and_wait
 from ..context import CURRENT, Call, Metadata, Principal
 from ..errors import (
+    Conflict,
     CorruptData,
     CoterieError,
     InvalidArgument,
     InvalidConfiguration,
     PermissionDenied,
     ProtocolError,
-    Unavailable,
     Unsupported,
 )
 from ..ports.store import Entry, Page
@@ -29,7 +27,7 @@ from ..runtime.rules import Action
 from ..security.permission_block import describe
 from ..security.permissions import Permissions
 from ..state import StrongMap
-from ..state.values import deadline_of
+from ..state.deadlines import deadline_of
 from . import protocol
 from .feeds import Feed
 from .protocol import Changes, Exchange, Failure, Hello, Link, Read, Scan, Welcome, Write
@@ -61,7 +59,9 @@ class Session:
 
     async def serve(self, link: Link) -> None:
         """Answer requests until the edge leaves, falls silent, or breaks the protocol."""
-        token = CURRENT.set(Call(self._runtime.name, self._runtime.bindings, None, Metadata(principal=self.who)))
+        token = CURRENT.set(
+            Call(self._runtime.name, self._runtime.bindings, None, Metadata(principal=self.who))
+        )
         nudging = asyncio.create_task(self._keep_nudging(link))
         try:
             with self._subscriptions, suppress(TimeoutError, CoterieError):
@@ -91,7 +91,9 @@ class Session:
         except CoterieError as error:
             failure = Failure(error.code, error.message, error.hint, error.outcome)
             if not isinstance(request, Read | Scan | Write):
-                record.problem = ascii(error.message[:300])[1:-1]  # It may quote the edge, and goes to terminals.
+                record.problem = ascii(error.message[:300])[
+                    1:-1
+                ]  # It may quote the edge, and goes to terminals.
         reply = protocol.encode((failure, result))
         record.bytes_sent += len(message)
         record.bytes_received += len(reply)
@@ -114,7 +116,9 @@ class Session:
             case Exchange():
                 return await self._exchange(_served(self._feeds, request.map), request)
             case protocol.Park():
-                tokens = (request.token, b"") if isinstance(request, protocol.Resume) else (b"", request.token)
+                tokens = (
+                    (request.token, b"") if isinstance(request, protocol.Resume) else (b"", request.token)
+                )
                 return await self._centre.registry.swap_token(request.writer, self.who, *tokens)
             case Read() | Scan():
                 return await self._read(_served(self._centre.strong, request.map), request)
@@ -139,14 +143,20 @@ class Session:
                 runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
             _check_kind(name, ours, wanted.kind)
             feeds = centre.feeds(name)
-            feed = self._feeds[name] = Feed(feeds.log, wanted.prefixes, self._changed.set)
+            if not feeds.log.seen.dominates(wanted.horizon):
+                raise Conflict(
+                    f"{runtime.name} lacks changes of {name!r} that the edge has seen on another node"
+                )
+            feed = self._feeds[name] = Feed(feeds, wanted.prefixes, self._changed.set)
             feeds.add(feed)
             self._subscriptions.callback(feeds.remove, feed)
             numbers[name] = list(feed.numbers(wanted.follow).values())
-            self.record.sync += [f"{name}={repr(each[:80])[1:-1]}" if each else name for each in feed.prefixes[:8]]
+            self.record.sync += [
+                f"{name}={repr(each[:80])[1:-1]}" if each else name for each in feed.prefixes[:8]
+            ]
         self.record.name = hello.name
         centre.remember(self)
-        return Welcome(runtime.name, numbers)
+        return Welcome(runtime.name, numbers, {name: centre.feeds(name).horizon() for name in hello.maps})
 
     async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
         if request.spans or request.patches:
@@ -216,7 +226,9 @@ class Session:
             return 0
         if request.expect and deadline_of(await binding.store.get(stored)):
             raise Unsupported(f"an edge node cannot update {request.key!r}, because it has a time to live")
-        return await mapping.put(request.key, mapping.decode(Entry(stored, request.value, 0)), expect=request.expect)
+        return await mapping.put(
+            request.key, mapping.decode(Entry(stored, request.value, 0)), expect=request.expect
+        )
 
 
 def _served(maps: Mapping[str, T], name: str) -> T:
@@ -229,7 +241,8 @@ def _served(maps: Mapping[str, T], name: str) -> T:
 def _check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:
     for field in ours.keys() & theirs.keys():
         if ours[field].partition("[")[0] != theirs[field].partition("[")[0]:
+            where = f"{name}.{field}".rstrip(".")
             raise InvalidConfiguration(
-                f"{f'{name}.{field}'.rstrip('.')} is {ours[field]} in the centre, but {theirs[field]:.80} on the edge",
+                f"{where} is {ours[field]} in the centre, but {theirs[field]:.80} on the edge",
                 hint="run a version of the program that declares the same type",
             )

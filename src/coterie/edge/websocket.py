@@ -78,7 +78,9 @@ class _WebSocket:
         if not isinstance(answer, events.RejectConnection):
             return
         body = b""
-        while answer.has_body and len(body) < 4096 and isinstance(part := await self._next(), events.RejectData):
+        while (
+            answer.has_body and len(body) < 4096 and isinstance(part := await self._next(), events.RejectData)
+        ):
             body += part.data
             if part.body_finished:
                 break

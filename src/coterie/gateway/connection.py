@@ -366,10 +366,14 @@ class _Upgrade(_Request):
         from .websocket import WebSocket
 
         super().__init__(connection, {**scope, "type": "websocket"})
-        self._websocket = WebSocket(head, connection.transport, self._news.set if scope["path"] == EDGE else None)
+        self._websocket = WebSocket(
+            head, connection.transport, self._news.set if scope["path"] == EDGE else None
+        )
 
     async def receive(self) -> Message:
-        await super().receive()  # It returns for the empty body, for each message, and when the client has left.
+        await (
+            super().receive()
+        )  # It returns for the empty body, for each message, and when the client has left.
         if (message := self._websocket.take()) is not None:
             return {"type": "websocket.receive", "bytes": message}
         return {"type": "websocket.disconnect" if self._finished else "websocket.connect"}

@@ -31,7 +31,12 @@ class _AsgiLink:
 
 
 async def serve_edge(
-    runtime: Runtime | None, access: Access, exchange: Exchange, guard: RequestGuard, receive: Receive, limit: int
+    runtime: Runtime | None,
+    access: Access,
+    exchange: Exchange,
+    guard: RequestGuard,
+    receive: Receive,
+    *, limit: int,
 ) -> None:
     """Authenticate an edge, and serve it until it leaves or its credential ends."""
     check_same_site("POST", exchange.headers, "only edge nodes connect here")
@@ -40,7 +45,9 @@ async def serve_edge(
     if exchange.principal is not None and not exchange.principal.name:
         raise unauthorized("this needs a token", b"Bearer")
     if runtime is None or not runtime.config.edge_maps:
-        raise NotFound("this node serves no edges", hint="start it with --edge-maps and the names of the maps")
+        raise NotFound(
+            "this node serves no edges", hint="start it with --edge-maps and the names of the maps"
+        )
     if not exchange.websocket:
         raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
     centre = runtime.block(CentreBlock)

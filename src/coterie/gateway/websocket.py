@@ -29,7 +29,9 @@ class WebSocket:
     It calls `arrived` when there is a message to `take`. Without `arrived`, it drops all messages.
     """
 
-    def __init__(self, head: h11.Request, transport: asyncio.Transport, arrived: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, head: h11.Request, transport: asyncio.Transport, arrived: Callable[[], None] | None = None
+    ) -> None:
         self._arrived = arrived
         self._message = bytearray()
         self._complete = False
@@ -48,7 +50,9 @@ class WebSocket:
             if "code" in message:
                 self._write(CloseConnection(message["code"]))
             else:
-                self._write(TextMessage(message["text"]) if "text" in message else BytesMessage(message["bytes"]))
+                self._write(
+                    TextMessage(message["text"]) if "text" in message else BytesMessage(message["bytes"])
+                )
 
     def take(self) -> bytes | None:
         """Return the message that has arrived, if any."""

@@ -12,7 +12,7 @@ from ..runtime import Block, Declarations
 from ..services import ServiceBlock
 from ..state import StateBlock
 
-__all__ = ["blocks_of"]
+__all__ = ["blocks_of", "blocks_of_edge"]
 
 
 def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
@@ -43,3 +43,10 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         from ..actors.block import ActorBlock
 
         yield ActorBlock
+
+
+def blocks_of_edge() -> tuple[type[Block], ...]:
+    """Return the blocks of an edge node, which is the only member of a cluster of its own."""
+    from ..edge.block import EdgeBlock
+
+    return MembershipBlock, DetectionBlock, EdgeBlock, ServiceBlock

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ..admin.facts import NodeFacts
@@ -23,6 +24,7 @@ from .metrics import NodeMetrics
 from .opening import open_runtime
 
 if TYPE_CHECKING:
+    from ..edge import Edge
     from ..gateway import HttpServer
 
 __all__ = ["Node"]
@@ -50,6 +52,12 @@ class Node:
     ) -> None:
         self.app = app
         self.config: NodeConfig = config or NodeConfig()
+        if self.config.edge and self.config.listen == NodeConfig().listen:
+            # Only commands on the same machine call an edge, so a Unix socket will do, if its path fits.
+            path = f"{self.config.edge_directory(app.name)}/socket"
+            self.config = (
+                replace(self.config, listen=f"unix:{path}") if len(path.encode()) <= 100 else self.config
+            )
         self.runtime: Runtime
         """The blocks at work, from `start` on."""
         self.metrics: NodeMetrics
@@ -199,6 +207,13 @@ class Node:
     def call(self) -> Call:
         """The root call of the node, under which the handles work: `CURRENT.set(node.call)`."""
         return self.runtime.call
+
+    @property
+    def edge(self) -> Edge:
+        """The link of an edge node to its centre. Raises `LookupError` on other nodes."""
+        from ..edge.block import EdgeBlock
+
+        return self.runtime.block(EdgeBlock).edge
 
     def facts(self) -> NodeFacts:
         """Return the node's account of itself."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -10,7 +10,7 @@ import msgspec
 
 from ..ports import Clock, Entropy
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
-from .blocks import blocks_of
+from .blocks import blocks_of, blocks_of_edge
 from .engines import (
     Opened,
     check_guarantees,
@@ -50,11 +50,11 @@ async def open_runtime(
         given = ports is not None
         ports = await _open_ports(app, config, ports, stack, node=node)
         split = split or (not given and await has_splits(app.name, ports.store))
-        if split:
+        if split and not config.edge:
             from .splits import SplitBlock, with_splits
 
             ports, blocks = await with_splits(app, config, ports, stack), (SplitBlock, *blocks)
-        blocks = (*blocks_of(app), *blocks)
+        blocks = (*_own_blocks(app, config, node=node), *blocks)
         if config.tracing == "on":
             blocks = (TracingBlock, *blocks)
         blocks = (*_tls_blocks(ports), *blocks)
@@ -116,13 +116,21 @@ async def _open_ports(
             return Opened(given.store, given.log, given.engines)
         return await open_served(app.name, config, stack, clock=clock, entropy=entropy)
 
-    if not node or "replication" not in app.features:
+    if not node or config.edge or "replication" not in app.features:
         return given or build(**(await connect(stack))._asdict())
     from .offline import OfflineStart
 
     start = OfflineStart(app, config, entropy, connect)
     stack.push_async_callback(start.close)
     return build(**(await start.open())._asdict(), connected=None if start.opened else start.connected)
+
+
+def _own_blocks(app: Declarations, config: NodeConfig, *, node: bool) -> Iterator[type[Block]]:
+    yield from blocks_of_edge() if config.edge else blocks_of(app)
+    if node and config.edge_maps:
+        from ..edge.centre import CentreBlock
+
+        yield CentreBlock
 
 
 def _tls_blocks(ports: Ports) -> tuple[type[Block], ...]:

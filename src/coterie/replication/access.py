@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from .block import ReplicationBlock
     from .maps import MergedMap
 
-__all__ = ["QUORUM_S", "Access", "Source"]
+__all__ = ["QUORUM_S", "Access", "Source", "quorum_s"]
 
 Source: TypeAlias = LocalReplica | RemoteReplica
 
@@ -104,7 +104,7 @@ class Access:
         """Change a key on one replica, and return once `quorum` replicas have the change on disk."""
         name, local = mapping.log_name(key), self._block.local
         if local is not None and not mapping.replicas:
-            wait_s = _quorum_s() if quorum > 1 else 0
+            wait_s = quorum_s() if quorum > 1 else 0
             return await local.write(name, key, mutate, quorum=quorum, wait_s=wait_s, strict=False)
         return await _before_deadline(self._write(name, key, mutate, quorum), Outcome.UNKNOWN)
 
@@ -115,7 +115,7 @@ class Access:
             if local is not None and quorum == 1 and self._is_down(source):
                 continue  # A hint is better than a timeout.
             try:
-                return await source.write(name, key, mutate, quorum=quorum, wait_s=_quorum_s(), strict=strict)
+                return await source.write(name, key, mutate, quorum=quorum, wait_s=quorum_s(), strict=strict)
             except Unavailable as error:
                 if error.outcome is not Outcome.NOT_APPLIED:
                     raise
@@ -242,7 +242,7 @@ async def _scan(cover: dict[Source, list[str]], prefix: str) -> AsyncGenerator[R
             await scan.aclose()
 
 
-def _quorum_s() -> float:
+def quorum_s() -> float:
     """Return how long to wait for a quorum. The caller should learn the reason before its deadline."""
     deadline = current().deadline
     return (

@@ -67,8 +67,8 @@ class ReplicationBlock(Block):
         self.counters: Counters = self.messenger.counters
         self.roster.shapes = {name: shape_of(each.kind) for name, each in self.maps.items()}
         self.clock: CheckedClock = self.messenger.clock
-        self.uncollected: set[str] = set()
-        """The maps that keep their tombstones, because edge nodes may write to them."""
+        self.edge_maps: set[str] = set()
+        """The maps that edge nodes may write to."""
         self._collector: Collector | None = None
         self.storage: Storage | None = None
         """This and the next two are None on a mere caller."""

@@ -109,12 +109,10 @@ class Collector:
         roster, due = self._block.roster, []
         for backlog in self._backlogs:
             log = backlog.log
-            # Nobody waits for edge nodes, so nothing that they can write to is ever stable.
-            edges = max(log.seen, default=0) >= _FIRST_EDGE_WRITER or log.name in self._block.uncollected
-            backlog.leading = not edges and roster.owners(log.name)[:1] == (roster.me,)
+            backlog.leading = roster.owners(log.name)[:1] == (roster.me,)
             if backlog.roster != roster.digest:  # The lead may have moved, and more writers may have ended.
                 backlog.roster, backlog.scan_due = roster.digest, backlog.leading
-            if backlog and not edges:
+            if backlog:
                 due.append(backlog)
         with suppress(Unavailable):  # The disk is full.
             await self._save_writers()
@@ -184,9 +182,13 @@ class Collector:
         ended = {writer for barrier in barriers for writer in barrier.used if backlog.leading}
         ended -= {writer for barrier in barriers for writer in barrier.active}
 
+        # Nobody waits for edge nodes. They can make up for a counter's tombstone, but for nothing else.
+        edges = max(log.seen, default=0) >= _FIRST_EDGE_WRITER or log.name in self._block.edge_maps
+        change = partial(collect, stable=stable, ended=ended, only_resets=edges)
+
         async def visit(key: str) -> None:
             try:
-                entries, dot = await log.write(key, partial(collect, stable=stable, ended=ended))
+                entries, dot = await log.write(key, change)
             except (Unavailable, TooLarge):
                 backlog.note([key])
                 return

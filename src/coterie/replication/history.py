@@ -10,7 +10,8 @@ from typing import TypeAlias
 import msgspec
 
 from ..crdt import VersionVector
-from ..crdt.dots import Positive
+from ..crdt.dots import Dot, Positive
+from .uploads import UPLOAD, read_spans
 
 __all__ = ["Change", "History", "Numbers"]
 
@@ -30,6 +31,14 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     delta: bytes
     time_ms: int
     """When it was written, by its writer's clock. Only reports use it."""
+
+    @property
+    def dots(self) -> list[Dot]:
+        """Its own dot and, of an upload, the last dot of each writer that it stands for."""
+        dots = [(self.writer, self.number)]
+        if self.key == UPLOAD:
+            dots += [(writer, last) for writer, (_, last) in read_spans(self.delta)[1].items()]
+        return dots
 
     @property
     def size(self) -> int:

@@ -22,6 +22,7 @@ from ..errors import CorruptData, TooLarge, Unavailable
 from .history import Change, History, Numbers
 from .roster import CAUSAL
 from .table import Table, add_rows, encode_rows
+from .uploads import UPLOAD, Upload, read_upload
 
 if TYPE_CHECKING:
     from .storage import Storage
@@ -176,6 +177,29 @@ class ReplicaLog:
         self.implied = revision
         return entries, dot
 
+    async def upload(self, upload: Upload, writer: int = 0) -> None:
+        """Apply an upload durably, as one change. The caller has checked it."""
+        await self._unpaused()
+        change = Change(
+            UPLOAD, *self._head.next(writer or self.writer), _encode(upload), int(self._storage.now() * 1000)
+        )
+        results = self._uploaded(upload, self._head, {})
+        await self._stage(_Applied([change]), results, None if writer else self._storage.on_write)
+
+    def _uploaded(
+        self, upload: Upload, head: VersionVector, earlier: dict[str, Entries]
+    ) -> dict[str, Entries]:
+        """Return the entries that an upload leads to, after the `earlier` results of the same record."""
+
+        def keys(prefix: str) -> Iterator[str]:
+            yield from (key for key, _ in self.table.items(prefix))
+            yield from (key for key in (*self._staged, *earlier) if key.startswith(prefix))
+
+        seen = {writer: max(head.get(writer, 0), self.seen.get(writer, 0)) for writer in upload.spans}
+        if any(after > seen[writer] for writer, (after, _) in upload.spans.items()):
+            raise CorruptData(f"an upload to {self.name!r} comes before one that it depends on")
+        return upload.results(seen, lambda key: earlier[key] if key in earlier else self.latest(key), keys)
+
     async def apply(self, changes: Iterable[Change], advance: Mapping[int, int] | None = None) -> None:
         """Durably apply the changes of other replicas, given in causal order. Known ones are skipped.
 
@@ -195,7 +219,13 @@ class ReplicaLog:
         results: dict[str, Entries] = {}
         for change in changes:
             key, dot = change.key, (change.writer, change.number)
-            if not head.covers(dot):
+            if key == UPLOAD and not head.covers(dot):
+                if not gaps and dot != head.next(change.writer):
+                    raise CorruptData(f"an upload to {self.name!r} comes before a change that it depends on")
+                results |= self._uploaded(read_upload(change.delta), head, results)
+                head.join(dict(change.dots))
+                new.append(change)
+            elif not head.covers(dot):
                 delta = Delta.decode(dot, change.delta)
                 if not gaps and not delta.ready(head):
                     raise CorruptData(f"a change of {self.name!r} comes before a change that it depends on")
@@ -211,6 +241,8 @@ class ReplicaLog:
         self._staged.update(dict.fromkeys(results, results))
         for change in record.changes:
             self._head[change.writer] = change.number
+            if change.key == UPLOAD:
+                self._head.join(dict(change.dots))
         if record.advance:
             self._head.join(VersionVector(record.advance))
         return durable
@@ -239,6 +271,9 @@ class ReplicaLog:
         for change in changes:
             self.history.append(change)
             self._raise(change.writer, change.number)
+            for dot in change.dots if change.key == UPLOAD else ():
+                if not self.seen.covers(dot):
+                    self._raise(*dot)
 
     def _advance(self, seen: Mapping[int, int]) -> None:
         """Cover dots whose changes never came one by one, and so cannot be passed on that way."""

@@ -378,7 +378,7 @@ class Synchronizer:
             return error.message
         if peer is not None and (view := peer.views.get(log.name)) and view.epoch == push.sender_epoch:
             view.seen.join(
-                {change.writer: change.number for change in push.changes}
+                dict(sorted(dot for change in push.changes for dot in change.dots))
             )  # Do not send them back.
         return ""
 

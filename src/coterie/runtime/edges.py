@@ -35,7 +35,9 @@ def parse_sync(text: str) -> dict[str, list[str]]:
 def check_edge(config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` unless the settings are those of an edge node."""
     if not config.edge:
-        raise InvalidConfiguration("sync and sync_every_s apply only to edge nodes", hint="add --edge wss://HOST")
+        raise InvalidConfiguration(
+            "sync and sync_every_s apply only to edge nodes", hint="add --edge wss://HOST"
+        )
     parse_sync(config.sync)
     for name in ("engine", "store", "log", "wire", "tunnel", "edge_maps"):
         if getattr(config, name):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
+import asyncio
+from collections.abc import Generator
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from types import TracebackType
@@ -40,10 +42,19 @@ class Cluster:
 
     `store` names the databases of splits, as in `"customers=memory://a,memory://b"`. By default a split
     stays in the engine.
+
+    `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback.
     """
 
     def __init__(
-        self, app: App, *, nodes: int = 3, lease_s: float = 1.0, engine: str | None = None, store: str = ""
+        self,
+        app: App,
+        *,
+        nodes: int = 3,
+        lease_s: float = 1.0,
+        engine: str | None = None,
+        store: str = "",
+        edge_maps: str = "",
     ) -> None:
         self.app = app
         self.nodes: list[Node] = []
@@ -52,6 +63,8 @@ class Cluster:
         if nodes < 1:
             raise InvalidConfiguration(f"a cluster has at least one node, not {nodes}")
         self._count = nodes
+        self._edge_maps = edge_maps
+        self._edges: list[Node] = []
         self._lease_s = lease_s
         self._started = 0
         self._clock: Clock = SystemClock()
@@ -96,7 +109,7 @@ class Cluster:
 
     async def _close(self) -> None:
         async with self._resources as stack:
-            for node in reversed(self.nodes):
+            for node in (*reversed(self.nodes), *self._edges):
                 stack.push_async_callback(node.close)
             self.nodes.clear()
 
@@ -106,11 +119,42 @@ class Cluster:
         name, data = f"{self.app.name}-{self._started}", NodeConfig().data
         if "replication" in self.app.features:  # Each node has a disk of its own.
             data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
-        return await self._start(NodeConfig(name=name, zone=zone, weight=weight, data=data))
+        http = "127.0.0.1:0" if self._edge_maps else "off"
+        return await self._start(NodeConfig(name=name, zone=zone, weight=weight, data=data, http=http))
 
     async def restart(self, node: Node) -> Node:
         """Start a node that was killed or stopped again, with its name and its disk. Return the new node."""
-        return await self._start(node.config)
+        if node.config.edge:
+            return await self._start_edge(node.config)
+        return await self._start(
+            replace(node.config, http=node.http_address.removeprefix("http://") or "off")
+        )
+
+    async def add_edge(self, name: str, sync: str) -> Node:
+        """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`. Use its handles with `on`."""
+        if not self._edge_maps:
+            raise InvalidConfiguration("this cluster serves no edges", hint='Cluster(app, edge_maps="hours")')
+        urls = ",".join(node.http_address.replace("http", "ws", 1) for node in self.nodes)
+        data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
+        return await self._start_edge(
+            NodeConfig(name=name, edge=urls, sync=sync, data=data, http="off", lease_s=1)
+        )
+
+    async def _start_edge(self, config: NodeConfig) -> Node:
+        node = Node(self.app, config)
+        await asyncio.create_task(node.start())  # In a task, since it makes its own node the current one.
+        self._edges.append(node)
+        return node
+
+    @staticmethod
+    @contextmanager
+    def on(node: Node) -> Generator[None, None, None]:
+        """Let the app's handles lead to `node` within the `with`."""
+        token = CURRENT.set(node.call)
+        try:
+            yield
+        finally:
+            CURRENT.reset(token)
 
     async def stop(self, index: int) -> Node:
         """End a node as SIGTERM would: it drains, and leaves the cluster."""
@@ -135,7 +179,9 @@ class Cluster:
             engines=(self._engine,),
             shards={url: self._store_of(name, store) for url, store in self._shards.items()},
         )
-        config = replace(config, listen="memory:0", http="off", lease_s=self._lease_s, store=self.store_urls)
+        config = replace(
+            config, listen="memory:0", edge_maps=self._edge_maps, lease_s=self._lease_s, store=self.store_urls
+        )
         node = Node(self.app, config, ports=ports)
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
         try:

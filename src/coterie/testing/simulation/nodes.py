@@ -17,9 +17,10 @@ import signal
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from ...engines.memory.engine import MemoryEngine
 from ...engines.system import SystemClock, SystemEntropy
 from ...engines.tcp import TcpWire, WireConfig
 from ...errors import CoterieError, InvalidArgument, Unsupported
@@ -31,7 +32,7 @@ from .standin import StandIn
 if TYPE_CHECKING:
     from ...app import App
 
-__all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_node"]
+__all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_edge", "run_node"]
 
 WIRE_PORT = 7400
 DATA = "/simulated"
@@ -49,6 +50,7 @@ class Watch:
 
 
 _CLUSTER_KEY = "the hosts of one universe"
+_EDGE_PORT, _EDGE_TOKEN = 8000, "the-edges-of-one-universe"
 _RESTART_S = 0.5
 """How long a service manager waits before it restarts a node that could not start."""
 
@@ -75,12 +77,12 @@ def _without_brokers(app: App) -> App:
 
 
 @asynccontextmanager
-async def open_ports(engine: StandIn) -> AsyncGenerator[Ports, None]:
-    """Open the ports of this host: its clocks, its entropy, TCP, and a client of the engine."""
+async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
+    """Open the ports of this host: its clocks, its entropy, TCP, and the engine, or else one of its own."""
     clock, entropy = SystemClock(), SystemEntropy()
     # Without TLS: it would slow every universe down, and change nothing that a program can see.
     wire = TcpWire(entropy=entropy, config=WireConfig(cluster_key=_CLUSTER_KEY, mesh=True))
-    client = engine.open()
+    client = MemoryEngine(clock=clock) if engine is None else engine.open()
     try:
         yield Ports(
             clock=clock, entropy=entropy, store=client.store, log=client.log, wire=wire, engines=(client,)
@@ -91,24 +93,45 @@ async def open_ports(engine: StandIn) -> AsyncGenerator[Ports, None]:
 
 
 async def run_node(
-    engine: StandIn, app: App | str, *, lease_s: float = 3.0, http: str = "off", watch: Watch | None = None
+    engine: StandIn, app: App | str, *, lease_s: float = 3.0, http: str = "off", watch: Watch | None = None, edge_maps: str = ""
 ) -> None:
-    """Run one node until it is told to stop, as `coterie run` does; start it again when it cannot start."""
-    loaded, watch = load_app(engine, app), watch or Watch()
-    stopping = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    """Run one node until it is told to stop, as `coterie run` does; start it again when it cannot start.
+
+    With `edge_maps`, it serves those maps to the hosts of `run_edge`.
+    """
     name = socket.gethostname()
     config = NodeConfig(
         name=name,
         listen=f"{name}:{WIRE_PORT}",
-        http=http,
-        data=DATA,
+        http=f"{name}:{_EDGE_PORT}" if edge_maps else http,
+        http_token=_EDGE_TOKEN if edge_maps else "",
+        edge_maps=edge_maps,
         lease_s=lease_s,
+        data=DATA,
         cluster_key=_CLUSTER_KEY,
         tracing="off",
     )
+    await _run(engine, app, config, watch or Watch())
+
+
+async def run_edge(
+    engine: StandIn, app: App | str, centre: Sequence[str], sync: str, *, every_s: float = 0, watch: Watch | None = None
+) -> None:
+    """Run an edge node of the hosts `centre`, as `coterie run --edge` does. It never talks to the engine.
+
+    Its maps are on the host's disk. SQLite is not simulated, so its schedules start over with each process.
+    """
+    name, urls = socket.gethostname(), ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
+    config = NodeConfig(name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", tracing="off", gossip_s=0)
+    config = replace(config, data=DATA, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
+    await _run(engine, app, config, watch or Watch())
+
+
+async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch) -> None:
+    loaded, stopping = load_app(engine, app), asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     while not stopping.is_set():
-        async with open_ports(engine) as ports:
+        async with open_ports(None if config.edge else engine) as ports:
             node = Node(
                 loaded, config, ports=watch.ports(ports), observers=watch.observers, blocks=watch.blocks
             )

@@ -1,0 +1,96 @@
+"""Sensors at the edge, aggregated in the centre. One of them is offline for a month.
+
+    python examples/plant.py        the month in a few seconds; it checks the totals and prints the bytes
+
+Or with real processes, each in its own terminal. Stop the centre for a while, and watch the sensor catch up:
+
+    coterie run examples/plant.py --edge-maps hours
+    coterie run examples/plant.py --name hall-7 --edge ws://127.0.0.1:8000 --sync hours=hall-7/
+    coterie call examples/plant.py Plant.parts
+    coterie edges examples/plant.py
+"""
+
+import asyncio
+import random
+from collections import defaultdict
+from datetime import UTC, datetime, timedelta
+
+from coterie import App, Counter, Record, Register
+from coterie.edge import this_edge
+
+app = App("plant")
+
+
+class Hour(Record):
+    parts: Counter
+    hottest: Register[float]
+
+
+hours = app.map("hours", Hour, consistency="eventual")
+
+
+async def record(hall: str, at: datetime, parts: int, degrees: float) -> None:
+    """Add a reading to its hour. This needs only the sensor's own disk."""
+
+    def note(hour: Hour) -> None:
+        hour.parts.add(parts)
+        hour.hottest.set(max(degrees, hour.hottest.value or 0))
+
+    await hours.update(f"{hall}/{at:%Y-%m-%dT%H}", note)
+
+
+@app.every(60)
+async def measure() -> None:
+    if edge := this_edge():  # The centre has no sensor.
+        await record(edge.name, datetime.now(UTC), parts=12, degrees=81.5)
+
+
+@app.service
+class Plant:
+    async def parts(self, month: str = "") -> dict[str, int]:
+        """Return how many parts each hall has made, in a month such as 2025-11, or ever."""
+        totals: dict[str, int] = defaultdict(int)
+        async for hour in hours.scan():
+            hall, _, time = hour.key.partition("/")
+            if time.startswith(month):
+                totals[hall] += hour.value.parts.value
+        return dict(totals)
+
+
+async def work_one_day(hall: str, day: int) -> int:
+    """Record a reading for each minute of a day, without waiting for the minutes. Return the parts made."""
+    start, dice = datetime(2025, 11, day, tzinfo=UTC), random.Random(f"{hall} {day}")  # noqa: S311
+    readings = [(start + timedelta(minutes=n), dice.randint(8, 16), dice.randint(600, 900) / 10) for n in range(1440)]
+    await asyncio.gather(*(record(hall, *reading) for reading in readings))
+    return sum(parts for _, parts, _ in readings)
+
+
+async def demonstrate(days: int = 30) -> None:
+    from coterie.testing import Cluster
+
+    async def check(when: str, expected: dict[str, int]) -> None:
+        found = await app.client(Plant).parts("2025-11")
+        print(f"{when}, the centre counts {found}")
+        if found != expected:
+            raise SystemExit(f"it should count {expected}")
+
+    async with Cluster(app, nodes=1, edge_maps="hours") as cluster:
+        nodes = {hall: await cluster.add_edge(hall, f"hours={hall}/") for hall in ("hall-6", "hall-7")}
+        made = dict.fromkeys(nodes, 0)
+        await nodes["hall-7"].edge.sleep()
+        for day in range(1, days + 1):
+            for hall, node in nodes.items():
+                with cluster.on(node):
+                    made[hall] += await work_one_day(hall, day)
+            await nodes["hall-6"].edge.sync()
+        await check(f"With hall-7 offline for {days} days", {"hall-6": made["hall-6"]})
+        nodes["hall-7"].edge.wake()
+        await nodes["hall-7"].edge.sync()
+        await check("Once it is back", made)
+        for hall, node in nodes.items():
+            status = node.edge.status()
+            print(f"{hall}: {days * 1440:,} readings, {status.bytes_sent:,} bytes up, {status.bytes_received:,} down")
+
+
+if __name__ == "__main__":
+    asyncio.run(demonstrate())
