@@ -59,8 +59,10 @@ class Plant:
 
 async def work_one_day(hall: str, day: int) -> int:
     """Record a reading for each minute of a day, without waiting for the minutes. Return the parts made."""
-    start, dice = datetime(2025, 11, day, tzinfo=UTC), random.Random(f"{hall} {day}")  # noqa: S311
-    readings = [(start + timedelta(minutes=n), dice.randint(8, 16), dice.randint(600, 900) / 10) for n in range(1440)]
+    start, dice = datetime(2025, 11, day, tzinfo=UTC), random.Random(f"{hall} {day}")
+    readings = [
+        (start + timedelta(minutes=n), dice.randint(8, 16), dice.randint(600, 900) / 10) for n in range(1440)
+    ]
     await asyncio.gather(*(record(hall, *reading) for reading in readings))
     return sum(parts for _, parts, _ in readings)
 
@@ -74,7 +76,7 @@ async def demonstrate(days: int = 30) -> None:
         if found != expected:
             raise SystemExit(f"it should count {expected}")
 
-    async with Cluster(app, nodes=1, edge_maps="hours") as cluster:
+    async with Cluster(app, nodes=1, lease_s=30, edge_maps="hours") as cluster:
         nodes = {hall: await cluster.add_edge(hall, f"hours={hall}/") for hall in ("hall-6", "hall-7")}
         made = dict.fromkeys(nodes, 0)
         await nodes["hall-7"].edge.sleep()
@@ -89,7 +91,9 @@ async def demonstrate(days: int = 30) -> None:
         await check("Once it is back", made)
         for hall, node in nodes.items():
             status = node.edge.status()
-            print(f"{hall}: {days * 1440:,} readings, {status.bytes_sent:,} bytes up, {status.bytes_received:,} down")
+            print(
+                f"{hall}: {days * 1440:,} readings, {status.bytes_sent:,} bytes up, {status.bytes_received:,} down"
+            )
 
 
 if __name__ == "__main__":

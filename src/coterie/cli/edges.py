@@ -41,7 +41,9 @@ def show_edges(found: Sequence[EdgeRecord]) -> None:
     rows = [
         (
             each.name,
-            (f"on {each.node}", "green") if each.connected else (f"away {span(max(0, time.time() - each.seen_at))}", "yellow"),
+            (f"on {each.node}", "green")
+            if each.connected
+            else (f"away {span(max(0, time.time() - each.seen_at))}", "yellow"),
             each.principal,
             ", ".join(each.sync),
             f"{each.bytes_sent:,}",

@@ -107,7 +107,12 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
 
 
 def collect(
-    entries: Entries, dot: Dot, stable: VersionVector, ended: Container[int] = (), *, only_resets: bool = False
+    entries: Entries,
+    dot: Dot,
+    stable: VersionVector,
+    ended: Container[int] = (),
+    *,
+    only_resets: bool = False,
 ) -> tuple[Delta | None, Entries]:
     """Remove tombstones and history that nobody needs, and fold the counter totals of `ended` writers.
 

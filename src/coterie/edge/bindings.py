@@ -9,10 +9,10 @@ from typing import Any, NoReturn, TypeVar
 from ..crdt import Delta, Dot, Entries, unpack
 from ..errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
 from ..ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
-from ..replication.maps import MergedMap
 from ..replication.access import quorum_s
 from ..replication.local import Row, State
 from ..replication.log import Mutator, ReplicaLog
+from ..replication.maps import MergedMap
 from ..runtime import Operations, Runtime
 from .client import Edge
 from .disk import Disk, check_syncable

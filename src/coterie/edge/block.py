@@ -121,7 +121,11 @@ class EdgeBlock(Block):
     def status(self) -> Mapping[str, Any]:
         facts = msgspec.structs.asdict(status := self.edge.status())
         del facts["problem"], facts["synced_at"]
-        return facts | {"centre": status.centre or "(offline)"} | ({"warning": status.problem} if status.problem else {})
+        return (
+            facts
+            | {"centre": status.centre or "(offline)"}
+            | ({"warning": status.problem} if status.problem else {})
+        )
 
     def collect(self) -> Iterable[Family]:
         status = self.edge.status()

@@ -11,8 +11,8 @@ from typing import Any
 from ..background import Background
 from ..context import Principal
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from ..replication.maps import MergedMap
 from ..replication.block import ReplicationBlock
+from ..replication.maps import MergedMap
 from ..runtime import Block, Runtime
 from ..state import StrongMap
 from ..telemetry import Family

@@ -246,7 +246,7 @@ class Edge:
         while name not in self._refusals:
             request, more = copy.next_upload()
             try:
-                await connection.exchange(copy, request)
+                more |= await connection.exchange(copy, request)
             except (PermissionDenied, InvalidArgument) as error:
                 self._refusals[name] = now + _RETRY_REFUSED_S, error
             else:

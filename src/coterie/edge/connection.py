@@ -129,9 +129,9 @@ class Connection:
                 if page.next and not "" < high <= page.next
             ]
 
-    async def exchange(self, copy: Copy, request: Exchange) -> None:
-        """Upload what `request` holds, and take in the changes of the centre."""
+    async def exchange(self, copy: Copy, request: Exchange) -> bool:
+        """Upload what `request` holds, and take in the centre's changes. Return what `Copy.rebase` does."""
         changes = await self.ask(request, Changes)
         if request.patches or changes.patches:
             await copy.save(changes.horizon)
-        await copy.receive(request.patches + changes.patches, changes.numbers)
+        return await copy.receive(request.patches + changes.patches, changes.numbers)

@@ -120,7 +120,7 @@ class Copy:
         more = left or room <= 0 or len(ahead) > MAX_SPANS
         return Exchange(self.log.name, spans, patches, self.unknown_writers()), more
 
-    async def receive(self, patches: Iterable[Patch], numbers: Mapping[int, int]) -> None:
+    async def receive(self, patches: Iterable[Patch], numbers: Mapping[int, int]) -> bool:
         """Apply the `patches` that make the whole mirror current, as of the centre's `numbers`."""
         self.centre.update(numbers)
         # These may change although their mirror does not: an entry may have come and gone in the centre.
@@ -129,14 +129,17 @@ class Copy:
         mirrors = {key: self.log.get(_MIRROR + key) for key in keys}
         for patch in patches:
             mirrors[patch.key] = patch.applied_to(mirrors.get(patch.key, self.log.get(_MIRROR + patch.key)))
-        await self.rebase(mirrors)
+        return await self.rebase(mirrors)
 
     def _arrived(self, entry: Entry) -> bool:
         return self.centre.covers(entry[1:3])
 
-    async def rebase(self, mirrors: Mapping[str, Entries]) -> None:
-        """Replace the mirrors of some keys, and put the edge's own changes on top of them."""
-        log, patches, author = self.log, list[Patch](), _BOOKKEEPER
+    async def rebase(self, mirrors: Mapping[str, Entries]) -> bool:
+        """Replace the mirrors of some keys, and put the edge's own changes on top of them.
+
+        Return whether that has led to something new to upload.
+        """
+        log, patches, author, due = self.log, list[Patch](), _BOOKKEEPER, False
         # A restored disk does not know the later updates of its writers. Those count as somebody else's.
         written = VersionVector({writer: log.next_dot(writer)[1] - 1 for writer in self.scope.writers})
         for key, mirror in sorted(mirrors.items()):
@@ -148,11 +151,13 @@ class Copy:
             gone = {each for each in removed - theirs if self._arrived(each)}
             if resets := set(missed_resets(gone, unsent, mirror, log.next_dot(log.writer))):
                 author = log.writer
+            due = due or bool(resets or (removed & theirs) - former - value)
             waiting = {each for each in removed - theirs - gone if not written.covers(each[1:3])}
             new = (theirs - removed) | unsent | resets, theirs, waiting
             patches += filter(None, map(Patch.between, places, (value, former, held), new))
         if patches:
             await log.upload(Upload(patches), author)
+        return due
 
     async def discard(self, prefix: str) -> int:
         """Undo the changes that the centre lacks of the keys with `prefix`. Return the number of keys."""

@@ -36,7 +36,8 @@ async def serve_edge(
     exchange: Exchange,
     guard: RequestGuard,
     receive: Receive,
-    *, limit: int,
+    *,
+    limit: int,
 ) -> None:
     """Authenticate an edge, and serve it until it leaves or its credential ends."""
     check_same_site("POST", exchange.headers, "only edge nodes connect here")

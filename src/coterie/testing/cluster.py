@@ -137,7 +137,7 @@ class Cluster:
         urls = ",".join(node.http_address.replace("http", "ws", 1) for node in self.nodes)
         data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         return await self._start_edge(
-            NodeConfig(name=name, edge=urls, sync=sync, data=data, http="off", lease_s=1)
+            NodeConfig(name=name, edge=urls, sync=sync, data=data, http="off", lease_s=self._lease_s)
         )
 
     async def _start_edge(self, config: NodeConfig) -> Node:

@@ -93,7 +93,13 @@ async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
 
 
 async def run_node(
-    engine: StandIn, app: App | str, *, lease_s: float = 3.0, http: str = "off", watch: Watch | None = None, edge_maps: str = ""
+    engine: StandIn,
+    app: App | str,
+    *,
+    lease_s: float = 3.0,
+    http: str = "off",
+    watch: Watch | None = None,
+    edge_maps: str = "",
 ) -> None:
     """Run one node until it is told to stop, as `coterie run` does; start it again when it cannot start.
 
@@ -115,7 +121,13 @@ async def run_node(
 
 
 async def run_edge(
-    engine: StandIn, app: App | str, centre: Sequence[str], sync: str, *, every_s: float = 0, watch: Watch | None = None
+    engine: StandIn,
+    app: App | str,
+    centre: Sequence[str],
+    sync: str,
+    *,
+    every_s: float = 0,
+    watch: Watch | None = None,
 ) -> None:
     """Run an edge node of the hosts `centre`, as `coterie run --edge` does. It never talks to the engine.
 

@@ -1,0 +1,369 @@
+"""An edge syncs its prefixes in both directions, whatever happens to it or to its connection."""
+
+import asyncio
+import itertools
+import shutil
+from contextlib import aclosing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from edge_kit import Halls, add, counts, on, resync, stock, tags, totals, until
+from mutation import fails_with_mutant
+
+from coterie import (
+    Actor,
+    App,
+    Conflict,
+    Counter,
+    InvalidArgument,
+    Outcome,
+    Text,
+    Transaction,
+    Unavailable,
+)
+from coterie.admin.edges import edges
+from coterie.edge import client, copy, feeds, this_edge
+from coterie.edge.connection import Connection
+from coterie.edge.protocol import FIRST_WRITER
+from coterie.edge.registry import Registry
+from coterie.edge.session import Session
+from coterie.errors import InvalidConfiguration, Unsupported
+from coterie.node import Node, NodeConfig
+from coterie.replication import garbage
+from coterie.replication.block import ReplicationBlock
+from coterie.replication.uploads import Upload
+from coterie.testing import Cluster
+
+slow = pytest.mark.slow("src/coterie/edge", "src/coterie/replication")
+
+
+async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
+    async with Halls(2) as c:
+        await add("b/secret")
+        edge = await c.add_edge("a", "counts=a/")
+        await on(edge, counts.update("a/1", lambda count: count.add(5), write=2))
+        await until(lambda: all(c.log("counts", index).get("counts/a/1") for index in (0, 1)))
+        async with aclosing(counts.watch("a/")) as changes:
+            assert (await on(edge, anext(changes))).value.value == 5
+            await counts.delete("a/1")
+            assert (await on(edge, anext(changes))).deleted
+        with pytest.raises(InvalidArgument, match="does not sync 'b/secret'"):
+            await on(edge, counts.get("b/secret"))
+        stored = b"".join(
+            each.read_bytes() for each in edge.config.edge_directory("halls").iterdir() if each.is_file()
+        )
+        assert (b"a/1" in stored, b"secret" in stored) == (True, False)
+        assert not any(each.runtime.block(ReplicationBlock).counters.state_joins for each in c.nodes)
+        (listed,) = await edges(c.nodes[0].runtime)
+        assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])
+        assert 0 < listed.bytes_sent <= edge.edge.status().bytes_sent
+        assert "coterie_edge_bytes_total" in {family.name for family in edge.collect()}
+
+
+async def test_bytes_follow_the_difference_and_not_the_history_or_the_size() -> None:
+    async with Halls() as c:
+        await asyncio.gather(*(add(f"a/{n}") for n in range(2000)))
+        edge = await c.add_edge("a", "counts=a/")
+        await edge.edge.sync()
+        assert await resync(edge) < 250
+        await edge.edge.sleep()
+        for _ in range(200):
+            await on(edge, add("a/7"))
+        await counts.delete("a/1234")
+        assert await resync(edge) < 1200
+        assert await on(edge, totals("a/")) == await totals()
+        assert (await totals())["a/7"] == 201
+
+
+async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
+    with patch.object(garbage, "COLLECT_S", 0.05), patch("coterie.replication.block.COLLECT_S", 0.05):
+        async with Halls() as c:
+            edge, log = await c.add_edge("a", "counts=a/"), c.log("counts")
+            for key in ("a/continued", "a/old"):
+                await on(edge, add(key, 100))
+            await edge.edge.sync()
+            await edge.edge.sleep()
+            for key in ("a/continued", "a/old"):
+                await counts.delete(key)
+            await until(lambda: not len(log.table) and not len(log.history))
+            await on(edge, add("a/continued", 1))
+            await resync(edge)
+            assert await totals() == await on(edge, totals("a/")) == {"a/continued": 1}
+
+
+async def test_a_changed_subscription_deletes_nothing_and_loses_nothing() -> None:
+    async with Halls() as c:
+        await add("b/1")
+        edge = await c.add_edge("a", "counts=a/")
+        await edge.edge.sleep()
+        await on(edge, add("a/unsent"))
+        for sync in ("counts=b/", "counts=b/", "counts"):  # It uploads a/, then drops it, then gets it again.
+            edge = await c.again(edge, sync=sync)
+            await edge.edge.sync()
+            assert await totals() == {"a/unsent": 1, "b/1": 1}
+        assert await on(edge, totals()) == await totals()
+
+
+async def test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not() -> None:
+    with TemporaryDirectory() as backup, patch.object(client, "_START_S", 60):
+        async with Halls() as c:
+            edge = await c.add_edge("a", "counts=a/")
+            await on(edge, add("a/1", 1))
+            await edge.close()
+            shutil.copytree(
+                edge.config.data, backup, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*sock*")
+            )
+            edge = await c.again(edge)
+            await on(edge, add("a/1", 10))
+            await edge.edge.sync()
+            assert sum(writer >= FIRST_WRITER for writer in c.log("counts").seen) == 1
+            edge = await c.again(edge, data=backup)
+            await on(edge, add("a/1", 100))
+            await edge.edge.sync()
+            assert await totals() == await on(edge, totals("a/")) == {"a/1": 111}
+
+
+async def test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge() -> None:
+    async with Halls(2) as c:
+        edge = await c.add_edge("a", "tags=a/")
+        await c.move(edge, 0)
+        c.network.cut(*(node.name for node in c.nodes))
+        await on(edge, tags.update("a/1", lambda found: found.add("gone", "kept", "taken"), write=2))
+        await edge.edge.sleep()
+        await tags.update("a/1", lambda found: found.remove("taken"))
+        await on(edge, tags.update("a/1", lambda found: found.remove("gone")))
+        await c.move(edge, 1)
+        await until(lambda: edge.edge.status().problem or edge.edge.status().centre)
+        assert "lacks changes" in edge.edge.status().problem
+        with patch.object(client, "PATIENCE_S", 0):
+            await edge.edge.sync()
+        await edge.edge.sleep()  # The centre has to agree without its help.
+        c.network.heal(*(node.name for node in c.nodes))
+        await until(lambda: c.log("tags", 0).seen == c.log("tags", 1).seen)
+        await c.restart(await c.stop(0))  # Its journal must lead to the same state.
+        for node in c.nodes:
+            assert set(await on(node, tags.get("a/1"))) == {"kept"}
+
+
+async def test_a_removal_waits_until_the_node_has_what_it_removes() -> None:
+    with patch.object(client, "PATIENCE_S", 0):
+        async with Halls(2) as c:
+            edge = await c.add_edge("a", "tags=a/")
+            await c.move(edge, 0)
+            c.network.cut(*(node.name for node in c.nodes))
+            await tags.put("a/1", {"x"})
+            await edge.edge.sync()
+            await edge.edge.sleep()
+            await on(edge, tags.delete("a/1"))
+            await c.move(edge, 1)
+            await edge.edge.sync()
+            c.network.heal(*(node.name for node in c.nodes))
+            await until(lambda: c.log("tags", 1).seen.dominates(c.log("tags", 0).seen))
+            await edge.edge.sync()
+            assert not set(await on(c.nodes[1], tags.get("a/1")))
+
+
+@slow
+@pytest.mark.parametrize(
+    ("test", "function", "old", "new"),
+    [
+        (test_an_absent_edge_holds_nothing_back_and_a_reset_stays, copy.Copy.rebase, " | resets", ""),
+        (
+            test_a_changed_subscription_deletes_nothing_and_loses_nothing,
+            copy.Copy.narrow,
+            "if shrinks",
+            "if False",
+        ),
+        (
+            test_a_changed_subscription_deletes_nothing_and_loses_nothing,
+            copy.Copy.narrow,
+            "self.pending()",
+            "False",
+        ),
+        (
+            test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
+            Session._greet,
+            "wanted.horizon",
+            "{}",
+        ),
+        (
+            test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
+            Upload.results,
+            " + replaced",
+            "",
+        ),
+        (
+            test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
+            Upload.results,
+            "seen.get(entry[1], 0)",
+            "0",
+        ),
+        (
+            test_a_removal_waits_until_the_node_has_what_it_removes,
+            copy.Copy.rebase,
+            "theirs, waiting",
+            "theirs, set()",
+        ),
+        (
+            test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not,
+            Registry.swap_token,
+            "hmac.compare_digest(owner.token, old)",
+            "True",
+        ),
+    ],
+)
+async def test_a_broken_edge_is_found(test: Any, function: Any, old: str, new: str) -> None:
+    with fails_with_mutant(function, old, new):
+        await test()
+
+
+@slow
+@pytest.mark.parametrize("answered", [False, True])
+async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
+    answered: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copy, "BATCH_BYTES", 400)
+    monkeypatch.setattr(feeds, "BATCH_BYTES", 400)
+    round_trip, left, sent = Connection._round_trip, -1, []
+
+    async def hang(self: Connection, message: bytes) -> bytes:
+        nonlocal left
+        reply = await round_trip(self, message) if left != 1 or answered else b""
+        left -= 1
+        return reply if left else await asyncio.Future[bytes]()
+
+    monkeypatch.setattr(Connection, "_round_trip", hang)
+    async with Halls() as c:
+        for number in itertools.count(1):
+            edge, keys = await c.add_edge("a", f"counts={number}/"), [f"{number}/{n}" for n in range(40)]
+            await edge.edge.sleep()
+            await asyncio.gather(*map(add, keys), *(on(edge, add(key, 10)) for key in keys * 2))
+            left = number
+            edge.edge.wake()
+            await until(lambda edge=edge: not left or not edge.edge.status().pending_keys)  # noqa: B023
+            if left or not edge.edge.status().pending_keys:
+                break
+            await edge.crash()
+            edge = await c.again(edge)
+            sent.append(edge.edge.status().bytes_sent + edge.edge.status().bytes_received)
+            assert (
+                await totals(f"{number}/") == await on(edge, totals(f"{number}/")) == dict.fromkeys(keys, 21)
+            )
+            await edge.close()
+        left = -1
+    assert len(sent) >= 8
+    assert sent[-1] < sent[0]
+
+
+async def test_an_edge_that_falls_behind_compares_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feeds, "MAX_BEHIND_KEYS", 5)
+    async with Halls() as c:
+        edge = await c.add_edge("a", "counts")
+        await asyncio.gather(*(add(f"a/{n}") for n in range(50)))
+        await edge.edge.sync()
+        assert len(await on(edge, totals())) == 50
+
+
+async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> None:
+    async with Halls() as c:
+        edge = await c.add_edge("a", "")
+        await edge.edge.sync()
+        await stock.put("brief", 9, ttl_s=600)
+        with c.on(edge):
+            version = await stock.put("x", 1)
+            assert await stock.update("x", lambda n: n + 1, default=0) == 2
+            with pytest.raises(Conflict):
+                await stock.put("x", 5, expect=version)
+            assert {each.key: each.value async for each in stock.scan()} == {"brief": 9, "x": 2}
+            assert await stock.get_many(["x", "y"]) == {"x": 2}
+            await stock.delete("x")
+            assert await stock.get("x") is None
+            for work in (
+                stock.update("brief", lambda _: 1),
+                stock.put("y", 1, ttl_s=5),
+                anext(stock.watch()),
+                stock.put_many({"p": 1, "q": 2}),
+            ):
+                with pytest.raises(Unsupported, match="an edge node"):
+                    await work
+            await edge.edge.sleep()
+            with pytest.raises(Unavailable, match="this edge is offline") as refused:
+                await stock.put("x", 1)
+        assert refused.value.outcome is Outcome.NOT_APPLIED
+
+
+async def test_schedules_and_services_run_on_an_edge_and_the_rest_refuses() -> None:
+    app, ticked = App("whole"), asyncio.Event()
+    ticks, orders = app.map("ticks", int), app.topic("orders", str)
+    causal = app.map("causal", Counter, consistency="causal")
+
+    @app.every(1)
+    async def tick() -> None:
+        if edge := this_edge():
+            await ticks.put(edge.name, 1)
+            ticked.set()
+
+    @app.service
+    class Where:
+        async def name(self) -> str:
+            return this_edge().name
+
+    @app.actor
+    class Cart(Actor[int]):
+        async def poke(self) -> None: ...
+
+    @app.workflow
+    async def ship() -> None: ...
+
+    @app.transactional
+    async def pay(txn: Transaction) -> None: ...
+
+    async with Cluster(app, nodes=1, edge_maps="ticks") as c:
+        edge = await c.add_edge("a", "")
+        await until(ticked.is_set)
+        assert await ticks.get("a") == 1
+        await edge.edge.sleep()
+        with c.on(edge):
+            assert await app.client(Where).name() == "a"
+            for work in (
+                lambda: orders.publish("x"),
+                lambda: ship.start("1"),
+                pay,
+                lambda: app.lock("l").__aenter__(),
+                lambda: causal.get("k"),
+                lambda: app.client(Cart).for_key("k").poke(),
+            ):
+                with pytest.raises(Unsupported, match="edge node"):
+                    await work()
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"edge": "https://centre"}, "must be wss://"),
+        ({"edge": "wss://me:secret@centre"}, "COTERIE_EDGE_TOKEN"),
+        ({"edge": "ws://centre"}, "unencrypted"),
+        ({"edge": "", "sync": "m"}, "only to edge nodes"),
+        ({"engine": "redis://centre"}, "setting of the centre"),
+        ({"sync": "plain="}, "MAP=PREFIX"),
+        ({"sync": "plan"}, "no eventual map 'plan'"),
+        ({"sync": "causal"}, "is causal"),
+        ({"sync": "spread"}, "is partitioned"),
+        ({"sync": "text"}, "holds Text"),
+        ({"sync": "tenants"}, "per tenant"),
+        ({"edge_ca": "missing.pem"}, "cannot be loaded"),
+        ({"edge": "", "edge_maps": "spread"}, "is partitioned"),
+        ({"edge": "", "edge_maps": "plan"}, "no map 'plan'"),
+    ],
+)
+async def test_wrong_settings_are_refused_at_the_start(settings: Any, message: str, tmp_path: Path) -> None:
+    app = App("wrong")
+    app.map("causal", Counter, consistency="causal")
+    app.map("spread", Counter, consistency="eventual", replicas=2)
+    app.map("text", Text, consistency="eventual")
+    app.map("tenants", Counter, consistency="eventual", per_tenant=True)
+    with pytest.raises(InvalidConfiguration, match=message):
+        await Node(app, NodeConfig(**{"edge": "wss://localhost:1", "data": str(tmp_path)} | settings)).start()
