@@ -91,9 +91,8 @@ async def demonstrate(days: int = 30) -> None:
         await check("Once it is back", made)
         for hall, node in nodes.items():
             status = node.edge.status()
-            print(
-                f"{hall}: {days * 1440:,} readings, {status.bytes_sent:,} bytes up, {status.bytes_received:,} down"
-            )
+            traffic = f"{status.bytes_sent:,} bytes up, {status.bytes_received:,} down"
+            print(f"{hall}: {days * 1440:,} readings, {traffic}")
 
 
 if __name__ == "__main__":

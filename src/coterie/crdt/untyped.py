@@ -118,8 +118,8 @@ def collect(
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
-    One call does a bounded amount, so repeat it until it returns no delta. With `only_resets`, it removes only
-    the tombstones of counters.
+    One call does a bounded amount, so repeat it until it returns no delta. With `only_resets`, it removes
+    only the tombstones of counters.
     """
     draft, room = Draft(entries, dot), _MAX_COLLECTED_BYTES
     for value in _values(draft):

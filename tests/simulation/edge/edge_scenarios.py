@@ -16,8 +16,9 @@ from coterie.context import CURRENT, Call
 from coterie.edge import Edge, copy, feeds
 from coterie.edge.disk import Disk
 from coterie.runtime import Block
-from coterie.testing.simulation import StandIn, World
+from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import Watch, run_edge, run_node
+from coterie.testing.simulation.standin import StandIn
 
 CENTRE = ("c1", "c2", "c3")
 EDGES = {"e1": ("a/",), "e2": ("a/", "b/"), "e3": ("b/",)}

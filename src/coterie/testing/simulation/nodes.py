@@ -134,7 +134,9 @@ async def run_edge(
     Its maps are on the host's disk. SQLite is not simulated, so its schedules start over with each process.
     """
     name, urls = socket.gethostname(), ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
-    config = NodeConfig(name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", tracing="off", gossip_s=0)
+    config = NodeConfig(
+        name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", tracing="off", gossip_s=0
+    )
     config = replace(config, data=DATA, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
     await _run(engine, app, config, watch or Watch())
 
