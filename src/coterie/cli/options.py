@@ -56,6 +56,7 @@ SOURCE_VARIABLE = "COTERIE_SOURCE"
 _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
+_ON_EDGES = ("run", "status", "call", "config", "top", "trace", "errors", "log-level")
 _UNAUDITED = {"doctor", "errors", "list", "status", "tokens", "verify"}
 _AUDIT_DETAILS = "coterie.audit"
 _AUDITED_PARAMETERS = (
@@ -236,6 +237,10 @@ def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Se
     while it is loaded.
     """
     config, settings = resolve(options, os.environ)
+    context = click.get_current_context(silent=True)
+    if config.edge and context and (name := context.find_root().invoked_subcommand) not in {None, *_ON_EDGES}:
+        hint = f"run it in the centre; on an edge there are: {', '.join(_ON_EDGES)}"
+        raise InvalidConfiguration(f"`coterie {name}` does not work on an edge node", hint=hint)
     where = target.partition(":")[0]
     try:
         return load_app(target), config, settings

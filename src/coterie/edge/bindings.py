@@ -113,7 +113,10 @@ class EdgeAccess:
             async for row in self.scan(mapping, prefix):
                 yield row
             yield None
-            while await news.wait() and len(changed) < _MAX_WATCHED_KEYS:  # Otherwise the map starts over.
+            while True:
+                await news.wait()
+                if len(changed) >= _MAX_WATCHED_KEYS:
+                    return  # The map starts over.
                 keys = list(changed)
                 changed.clear()
                 news.clear()
@@ -133,8 +136,9 @@ class CentreStore(CentreOnly):
         self._edge, self._name = edge, name
 
     async def _ask(self, request: Request, tp: type[T]) -> T:
+        wait_s = quorum_s()
         try:
-            async with asyncio.timeout(wait_s := quorum_s()):
+            async with asyncio.timeout(wait_s):
                 return await self._edge.ask(request, tp)
         except TimeoutError:
             outcome = Outcome.UNKNOWN if isinstance(request, Write) else Outcome.NOT_APPLIED

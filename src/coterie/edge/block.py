@@ -75,8 +75,9 @@ class EdgeBlock(Block):
             bindings[Runs] = CentreOnly("workflows")
         where = "" if self.runtime.node else " from another process"
         for what, declared in app.everything:
+            refusal = CentreOnly(f"the {what} {declared.name!r}{where}")
             if isinstance(declared, Hashable):
-                bindings.setdefault(declared, CentreOnly(f"the {what} {declared.name!r}{where}"))
+                bindings.setdefault(declared, refusal)
 
     async def prepare(self) -> None:
         """Runs after the services have bound their clients, which include those of actors."""

@@ -16,6 +16,7 @@ from ..background import Background, backoff_s, cancel_and_wait, wait_at_most
 from ..context import current
 from ..crdt import VersionVector
 from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
+from ..repeats import Repeats
 from ..replication.maps import MergedMap
 from ..runtime import Runtime
 from .connection import Connection
@@ -73,7 +74,7 @@ class Edge:
         self._connection: Connection | None = None
         self._centre = self._problem = ""
         self._synced_at: float | None = None
-        self._traffic = Traffic()
+        self._traffic, self._repeats = Traffic(), Repeats()
         self._give_up_at = math.inf
         self._changed, self._wanted, self._progress = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._begun = self._finished = self._failures = 0  # A round syncs every map once.
@@ -116,7 +117,7 @@ class Edge:
         self._task = self._task or self._background.run("syncing with the centre", self._keep_connecting)
 
     async def discard(self, mapping: MergedMap[Any], prefix: str) -> int:
-        """Undo the changes under `prefix` that the centre refuses. Return how many keys that were."""
+        """Undo the changes under `prefix` that the centre refuses. Return the number of keys."""
         if mapping.name not in self._disk.copies:
             raise InvalidArgument(f"this edge does not sync the map {mapping.name!r}")
         return await self._disk.copies[mapping.name].discard(prefix)
@@ -158,7 +159,7 @@ class Edge:
 
     def _report(self, problem: str) -> None:
         """Log a problem when it is new, and wake whoever waits for a sync."""
-        if problem != self._problem and self._failures <= 8:
+        if problem != self._problem and self._repeats.admit(problem, self._runtime.ports.clock.monotonic()):
             _log.warning(
                 "%s",
                 f"the edge cannot sync, and keeps trying: {problem}" if problem else "the edge is in sync",

@@ -80,7 +80,9 @@ class Feed:
     def __init__(self, feeds: Feeds, prefixes: Collection[str], changed: Callable[[], None]) -> None:
         self._feeds = feeds
         self.log: ReplicaLog = feeds.log
-        self.prefixes: tuple[str, ...] = tuple(sorted(set(prefixes)))
+        self.prefixes: tuple[str, ...] = ()
+        for prefix in sorted(prefixes):
+            self.prefixes += () if prefix.startswith(self.prefixes[-1:]) else (prefix,)
         self.behind: dict[str, Entries] = {}
         """The state that the edge has of each key that has changed since."""
         self.base: str = f"{self.log.name}/"

@@ -80,7 +80,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 class Subscribed(Message, frozen=True):
     """The part of a map that an edge syncs, and the type that it declares for each field."""
 
-    prefixes: Annotated[list[Key], Meta(min_length=1, max_length=1024)]
+    prefixes: Annotated[list[Key], Meta(min_length=1, max_length=256)]
     kind: dict[str, str]
     follow: Followed
     horizon: Horizon

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..background import cancel_and_wait
 from ..context import CURRENT, Call, Metadata, Principal
+from ..crdt import Entries, Kind, paths
 from ..errors import (
     Conflict,
     CorruptData,
@@ -40,6 +41,8 @@ __all__ = ["Session"]
 
 T = TypeVar("T")
 
+MAX_VALUE_BYTES = 8 * 1024 * 1024
+"""A key must fit into one message between centre nodes."""
 _HELLO_S = 15.0
 _PAGE_KEYS = 50
 """Of a strong map. A value has at most 1 MiB, so a page fits into a reply."""
@@ -187,11 +190,11 @@ class Session:
             hint = f"the key is {key!r}; fix the cause, or undo the change with this_edge().discard()"
             try:
                 self._runtime.operations.authorize("write", request.map, key)
-                self._centre.merged[request.map].kind.check(patch.applied_to(feed.log.get(stored)))
+                _check_value(self._centre.merged[request.map].kind, patch, feed.log.get(stored))
             except PermissionDenied as error:
                 raise PermissionDenied(error.message, hint=hint) from None
             except CorruptData as error:
-                raise InvalidArgument(f"the centre cannot read a value: {error.message}", hint=hint) from None
+                raise InvalidArgument(f"the centre refuses a value: {error.message}", hint=hint) from None
             # Removing an entry that this node has not seen would take effect only on the nodes that have.
             removed = [each for each in patch.removed if feed.log.seen.covers(each[1:])]
             upload.patches.append(Patch(stored, patch.added, removed))
@@ -236,6 +239,15 @@ def _served(maps: Mapping[str, T], name: str) -> T:
         hint = "add it to --edge-maps there, and declare it with the same consistency on both sides"
         raise PermissionDenied(f"the centre does not serve the map {name!r} to edges", hint=hint)
     return maps[name]
+
+
+def _check_value(kind: Kind[Any], patch: Patch, before: Entries) -> None:
+    """Raise `CorruptData` unless the centre can handle what a patch adds. Unknown fields pass."""
+    if any(paths.head(entry[0]).endswith((paths.TEXT, paths.SEQUENCE)) for entry in patch.added):
+        raise CorruptData("it holds Text or a Sequence")
+    if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
+        raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
+    kind.check(Entries.of(patch.added))
 
 
 def _check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:

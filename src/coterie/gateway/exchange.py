@@ -103,7 +103,7 @@ class Exchange:
         """Continue the client's causal session as `session`. The response gets its new token."""
         from .sessions import resume_session
 
-        self._send = resume_session(session, self.scope, self._send)
+        self.send = resume_session(session, self.scope, self.send)
         return session
 
     async def answer_other_method(self, allowed: bytes) -> None:

@@ -15,7 +15,8 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError, PermissionDenied, Principal, Unavailable
 from coterie.background import cancel_and_wait
-from coterie.edge import centre, registry
+from coterie.crdt import paths
+from coterie.edge import centre, registry, session
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import (
     FIRST_WRITER,
@@ -81,7 +82,11 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
     ),
     "forge a dot": ([hello(), upload(writer=VICTIM, spans={MINE: (0, 1)})], "has not written"),
     "leave a gap": ([hello(), Exchange("counts", {MINE: (5, 6)})], "gap"),
-    "store garbage": ([hello(), upload(content=b"\xc1")], "cannot read"),
+    "store garbage": ([hello(), upload(content=b"\xc1")], "refuses a value"),
+    "smuggle in a document": (
+        [hello(), Exchange("counts", {MINE: (0, 1)}, [Patch("eve/1", [(paths.TEXT, MINE, 1, b"x")], [])])],
+        "holds Text",
+    ),
     "repeat a range": ([hello(), Fetch("counts", [("", "")] * 200, [])], "overlap"),
     "read a strong key": ([hello(), Read("stock", "bob/1")], "may not read"),
     "scan a strong map": ([hello(), Scan("stock", "", "", 10)], "may not read"),
@@ -118,7 +123,7 @@ async def test_every_attack_is_refused_and_changes_nothing() -> None:
         ("remove what it may only read", Session._checked, '"write"', '"read"'),
         ("raise the number of another edge", Session._exchange, "in request.spans:", "in ():"),
         ("forge a dot", Session._checked, "upload.includes(entry)", "True"),
-        ("store garbage", Session._checked, ".kind.check(", ".kind.view("),
+        ("store garbage", session._check_value, "kind.check(", "kind.view("),
     ],
 )
 async def test_a_broken_centre_is_found(name: str, function: Any, old: str, new: str) -> None:
@@ -139,7 +144,7 @@ async def test_messages_and_decompression_are_bounded() -> None:
             await connect(f"{c.url()}/edge", origin="https://evil.example")
 
 
-async def test_connections_and_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(centre, "MAX_PER_PRINCIPAL", 1)
     monkeypatch.setattr(registry, "MAX_RECORDS", 3)
     async with Halls(api_keys=True, max_edges=2) as c, AsyncExitStack() as stack:
@@ -151,6 +156,9 @@ async def test_connections_and_writers_are_bounded(monkeypatch: pytest.MonkeyPat
             with pytest.raises(Unavailable, match=message):
                 await stack.enter_async_context(raw(c, await key_of(c, second)))
         await connection.ask(hello(), object)
+        monkeypatch.setattr(session, "MAX_VALUE_BYTES", 10)
+        with pytest.raises(CoterieError, match="more than 10 bytes"):
+            await connection.ask(upload(), object)
         with pytest.raises(PermissionDenied, match="used up"):
             await connection.ask(Exchange("counts", {MINE + n: (0, 1) for n in range(4)}), object)
         assert not c.log("counts").seen
