@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from ..edge.registry import EdgeRecord, Registry
+from ..errors import Unavailable
 from ..runtime import Runtime
-from .cluster import ask_all
+from .cluster import TIMEOUT_S, ask_all
 from .registry import query
 
 __all__ = ["edges"]
@@ -12,9 +15,17 @@ __all__ = ["edges"]
 
 @query("edges")
 async def edges(runtime: Runtime) -> list[EdgeRecord]:
-    """Return the edges that were seen in the last 90 days, by name."""
-    records = await Registry(runtime).records()
-    for connected in (await ask_all(runtime, "edges", list[EdgeRecord])).answered.values():
+    """Return the edges of the last 90 days, by name; without the Store, the connected ones."""
+    records, answers = await asyncio.gather(_stored(runtime), ask_all(runtime, "edges", list[EdgeRecord]))
+    for connected in answers.answered.values():
         records += connected
     latest = {(each.name, each.principal): each for each in sorted(records, key=lambda each: each.seen_at)}
     return [latest[key] for key in sorted(latest)]
+
+
+async def _stored(runtime: Runtime) -> list[EdgeRecord]:
+    try:
+        async with asyncio.timeout(TIMEOUT_S.get()):
+            return await Registry(runtime).records()
+    except (Unavailable, TimeoutError):
+        return []

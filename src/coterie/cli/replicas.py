@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import shlex
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import click
 import msgspec
 from rich.filesize import decimal
 
+from ..admin.edges import edges
 from ..admin.registry import find
 from ..admin.replicas import (
     ComparedKey,
@@ -33,6 +35,7 @@ from ..replication.block import ReplicationBlock
 from ..replication.directories import replicas_directory
 from ..replication.maps import MergedMap
 from ..runtime import Runtime
+from .edges import show_edges
 from .maps import watch
 from .options import (
     Command,
@@ -55,6 +58,7 @@ _EXAMPLES = (
     "coterie maps shop.py carts                # each replica of one map",
     "coterie maps shop.py --json | jq .healthy",
 )
+_MAX_EDGES = 20
 Cell = tuple[str, str] | str
 
 
@@ -82,13 +86,15 @@ def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
     """
     app, config, _ = load(target, options)
     try:
-        found = with_runtime(app, config, replication)
+        found, far = with_runtime(
+            app, config, lambda runtime: asyncio.gather(replication(runtime), edges(runtime))
+        )
     except Unavailable as error:
         if not app.declared(MergedMap) or not replicas_in(replicas_directory(app.name, config)):
             raise
         note = f"{error.message}; asking the nodes that the replicas on this machine know"
         echo(click.style("note:  ", fg="yellow") + visible(note), err=True)
-        found = run_async(_without_engine(app, config))
+        found, far = run_async(_without_engine(app, config)), []
     if name is not None:
         found = msgspec.structs.replace(
             found, maps=[find("map", name, {each.name: each for each in found.maps})]
@@ -99,6 +105,10 @@ def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
     _print_maps(found.maps)
     if found.nodes:
         _print_nodes(found, found.maps[0] if name else None)
+    if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
+        show_edges(far[:_MAX_EDGES])
+        if len(far) > _MAX_EDGES:
+            echo(f"and {len(far) - _MAX_EDGES:,} more: coterie edges {target}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
     echo(f"{summary}\n{visible(found.detail)}".rstrip())
     for each in found.maps:

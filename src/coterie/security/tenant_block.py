@@ -137,7 +137,7 @@ class TenantBlock(Block):
                     prefix = f"{runtime.bindings[declared].prefix}{quoted(tenant)}/"
                     async for page in pages(runtime.ports.store, prefix):
                         stored += sum(len(entry.key) + len(entry.value) for entry in page)
-            if "replication" in runtime.app.features:
+            if "replication" in runtime.app.features and not runtime.config.edge:
                 from ..replication.block import ReplicationBlock
 
                 stored += await runtime.block(ReplicationBlock).stored_bytes(tenant)

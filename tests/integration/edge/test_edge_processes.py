@@ -86,7 +86,7 @@ def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> Non
         assert any(
             {each["principal"] for each in found if each["connected"]} == expected for found in listings
         )
-        assert "hours=hall-7/" in run("edges plant.py")
+        assert "hours=hall-7/" in run("maps plant.py")
 
 
 def test_the_example_checks_itself() -> None:
