@@ -34,6 +34,7 @@ _START_S = 2.0
 _GATHER_S = 0.02
 """Changes within this time share a message."""
 _LONGEST_PAUSE_S = 30.0
+"""Pauses grow to this over about ten minutes, so that a short outage ends quickly."""
 _RETRY_REFUSED_S = 300.0
 PATIENCE_S = 60.0
 """How long an edge looks for a node that has all it has seen. The only such node may be gone for good."""
@@ -180,7 +181,7 @@ class Edge:
             except CoterieError as error:
                 index, self._failures = index + 1, self._failures + 1
                 self._report(str(error))
-                longest_s = max(_LONGEST_PAUSE_S, config.sync_every_s)
+                longest_s = max(min(self._failures / 2, _LONGEST_PAUSE_S), config.sync_every_s)
                 pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
                 pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
             await wait_at_most(self._wanted, pause_s)

@@ -2,7 +2,7 @@
 
 import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
-import { capitalize, duration, list, number } from "./format.js";
+import { capitalize, duration, list, moment, number } from "./format.js";
 import { live } from "./live.js";
 import { address, param, setParams } from "./route.js";
 import { about, cli } from "./session.js";
@@ -30,6 +30,7 @@ import {
 /** @import { ComparedKey, MapHealth, ReplicaNode } from "coterie-api" */
 
 const MAX_COLUMNS = 5;
+const MAX_EDGES = 100;
 
 export function maps() {
   return loaded(live("replication", {}, { everyS: 1 }), ({ summary, detail, maps: all, nodes }) => {
@@ -38,7 +39,7 @@ export function maps() {
     return [
       headline(summary, chosen ? detail : prose('Declare one with `app.map(…, consistency="eventual")`.')),
       panel("Maps", { note: `as ${about().node} sees them` }, mapTable(all, chosen), footer(cli("maps"))),
-      chosen && [replicaPanel(chosen, nodes), valuePanel(chosen)],
+      chosen && [replicaPanel(chosen, nodes), edgePanel(chosen), valuePanel(chosen)],
     ];
   });
 }
@@ -67,6 +68,34 @@ function mapTable(all, chosen) {
     ["Conflicts", merged(({ conflicts }) => figure(conflicts)), "numeric wide"],
     ["Hints", merged(({ hints }) => figure(hints)), "numeric wide"],
   ]);
+}
+
+/** @param {MapHealth} map */
+function edgePanel(map) {
+  const all = live("edges", {}, { everyS: 5 }).data ?? [];
+  const edges = all.filter(({ sync }) => sync.some((part) => part.split("=")[0] === map.name));
+  const note = `${edges.filter(({ connected }) => connected).length} of ${edges.length} connected`;
+  const rows = table(
+    edges.slice(0, MAX_EDGES),
+    { key: (edge) => `${edge.name} ${edge.principal}`, empty: "" },
+    [
+      ["Edge", ({ name }) => name, "wrap"],
+      [
+        "State",
+        ({ connected, node, problem, seen_at }) => [
+          connected
+            ? badge(problem ? "fail" : "ok", `On ${node}`)
+            : badge("pause", `Last seen ${moment(seen_at)}`),
+          faint(` ${problem}`),
+        ],
+        "wrap",
+      ],
+      ["Syncs", ({ sync }) => code(sync.join(", ")), "wrap wide"],
+      ["Bytes up", ({ bytes_sent }) => number(bytes_sent), "numeric wide"],
+      ["Bytes down", ({ bytes_received }) => number(bytes_received), "numeric wide"],
+    ],
+  );
+  return edges.length > 0 && panel("Edge nodes", { note }, rows, footer(cli("edges")));
 }
 
 /** @param {ReplicaNode} node */
