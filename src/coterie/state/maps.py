@@ -289,7 +289,7 @@ class StrongMap(MapValues[V]):
         meanwhile may or may not be.
         """
         binding, _ = self.locate_prefix(prefix)
-        left = limit
+        left, skipped = limit, len(binding.prefix)
         after = ""
         observed = binding.operations.observed("scan")
         owner = tenant_prefix(self) if self.per_tenant else ""  # Observers see keys as they are stored.
@@ -299,7 +299,7 @@ class StrongMap(MapValues[V]):
                     binding.prefix + prefix, after=after, limit=_PAGE if left is None else min(_PAGE, left)
                 )
                 for entry, value in self.readable(await self.all_unexpired(page.entries)):
-                    item = Item(entry.key[len(binding.prefix) :], value, entry.version)
+                    item = Item(entry.key[skipped:], value, entry.version)
                     if observed:
                         operation.progress(Item(owner + item.key, value, entry.version))
                     yield item
@@ -410,9 +410,10 @@ class StrongMap(MapValues[V]):
 
     async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
         """Apply `unexpired` to a page of entries, and return those that remain."""
-        if not any(map(deadline_of, entries)):
-            return list(entries)
-        return await self._catalog().expiry(self).all_unexpired(entries)
+        for entry in entries:
+            if entry.value and entry.value[0] == MARKER and deadline_of(entry):
+                return await self._catalog().expiry(self).all_unexpired(entries)
+        return list(entries)
 
     def locate(self, key: str, action: Literal["read", "write"] = "read") -> tuple[MapBinding, str]:
         """Return where the running node keeps this map, and the key in the store that stands for `key`.

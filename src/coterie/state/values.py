@@ -14,7 +14,7 @@ from ..context import current
 from ..errors import CorruptData, InvalidArgument
 from ..ports.store import Entry
 from ..runtime.tenancy import Budgets, tenant_of
-from .deadlines import MARKER, without_deadline
+from .deadlines import deadline_of, without_deadline
 
 __all__ = ["Item", "MapValues"]
 
@@ -105,12 +105,12 @@ class MapValues(Generic[V]):
 
     def decode(self, entry: Entry) -> V:
         """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
-        written = entry.value
-        if self.encrypt is not None or (written and written[0] == MARKER):
-            written = self.opened(entry)
+        written = entry.value if self.encrypt is None else self.opened(entry)
         try:
             value = self.codec.decode(written)
         except InvalidArgument as error:
+            if self.encrypt is None and deadline_of(entry):  # Only here, so that plain values pay nothing.
+                return self.decode(Entry(entry.key, self.opened(entry), entry.version))
             if written.startswith(ENCRYPTED):
                 raise MissingKey(
                     f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
