@@ -111,7 +111,7 @@ def _plain(tp: object, value: object) -> object:
 @click.option(
     "--expect", type=click.IntRange(0), help="Write only if the entry is at this version; 0: absent."
 )
-@click.option("--ttl", type=float, metavar="SECONDS", help="Delete the entry after this time.")
+@click.option("--ttl", "ttl_s", type=float, metavar="SECONDS", help="Delete the entry after this time.")
 @tenant
 @engine_options
 @as_json
@@ -121,7 +121,7 @@ def put(
     key: str,
     value: str,
     expect: int | None,
-    ttl: float | None,
+    ttl_s: float | None,
     json_: bool,
     **options: Any,
 ) -> None:
@@ -129,7 +129,7 @@ def put(
     app, config, _ = load(target, options)
     text = read_json(value, "VALUE", """text takes quotes of its own: '"like this"'""")
     version = with_runtime(
-        app, config, lambda runtime: put_entry(runtime, name, key, text, expect=expect, ttl_s=ttl)
+        app, config, lambda runtime: put_entry(runtime, name, key, text, expect=expect, ttl_s=ttl_s)
     )
     if json_ or version:
         print_json({"key": key, "version": version} if json_ else version)
