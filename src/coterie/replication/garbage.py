@@ -48,6 +48,8 @@ class Barrier(msgspec.Struct, frozen=True, array_like=True):
     """The writers that it has used. Those that are not `active` have ended."""
     active: list[int]
     roster: int
+    edges: bool
+    """Whether it serves the log to edge nodes."""
 
 
 class _Backlog:
@@ -140,6 +142,7 @@ class Collector:
                 used=sorted(self._writers.intersection(log.seen)),
                 active=[log.writer, log.lent_writer],
                 roster=self._block.roster.digest,
+                edges=log.name in self._block.edge_maps,
             )
             for log, seen in zip(logs, before, strict=True)
         ]
@@ -183,7 +186,7 @@ class Collector:
         ended -= {writer for barrier in barriers for writer in barrier.active}
 
         # Nobody waits for edge nodes. They can make up for a counter's tombstone, but for nothing else.
-        edges = max(log.seen, default=0) >= _FIRST_EDGE_WRITER or log.name in self._block.edge_maps
+        edges = max(log.seen, default=0) >= _FIRST_EDGE_WRITER or any(barrier.edges for barrier in barriers)
         change = partial(collect, stable=stable, ended=ended, only_resets=edges)
 
         async def visit(key: str) -> None:

@@ -159,6 +159,15 @@ async def tombstones_wait_for_the_update_of_a_slow_caller() -> None:
         assert (await nodes.values(), nodes.entries()) == ([set()], 0)
 
 
+async def tombstones_stay_if_any_node_serves_edges() -> None:
+    async with Nodes(RemoveWinsSet[str]) as nodes:
+        follower = ["n-1", "n-2"].index(nodes.block(0).roster.owners("m")[1])
+        nodes.block(follower).edge_maps.add("m")
+        await nodes.on(0).update("k", lambda members: members.remove("ada"))
+        await asyncio.sleep(5)
+        assert nodes.entries() == 1
+
+
 async def counters_stay_exact_and_small_through_crashes(seed: int = 0) -> None:
     draw, total = random.Random(seed), 0
     async with Nodes(Counter, 3) as nodes:
@@ -286,6 +295,7 @@ async def an_old_version_keeps_the_fields_that_it_does_not_know() -> None:
 
 Scenario = Callable[[], Coroutine[Any, Any, None]]
 MUTANTS: list[tuple[Scenario, Any, str, str]] = [
+    (tombstones_stay_if_any_node_serves_edges, Collector._collect, "any(barrier.edges", "all(barrier.edges"),
     (tombstones_wait_for_a_node_that_is_cut_off, Collector._ask, "failed.add(log)", "pass"),
     (tombstones_wait_for_the_update_of_a_slow_caller, Collector._barrier, "await self._finish_loans()", ""),
     (counters_stay_exact_and_small_through_crashes, Collector._barrier, "used=sorted", "used=[] and sorted"),
