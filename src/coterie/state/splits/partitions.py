@@ -40,6 +40,8 @@ ABANDONED_S = 2.0
 """How long an intent may stay before others finish it."""
 WAIT_S = 15.0
 """How long an operation waits for a partition. Another node replaces a dead mover well within this time."""
+OWN_KEYS = 3
+"""Room in each commit for the guard, its check, and the note for the mover."""
 _TURN = 8
 """After this many two-phase commits, a process leaves a gap for others that want the partition."""
 
@@ -110,7 +112,7 @@ class Partitions:
 
     @property
     def two_phase_commits(self) -> int:
-        """How many two-phase commits this process has begun."""
+        """How many two-phase commits this process has attempted."""
         return self._turns.total()
 
     async def close(self) -> None:
@@ -274,8 +276,8 @@ class Partitions:
 
     async def _prepare(self, seen: Seen, own: Commit) -> Seen | None:
         limits = seen.store.guarantees
-        # Once the commit is decided, the database must not refuse it. Three more keys: see `_end`.
-        validate_commit(own, replace(limits, max_commit_keys=limits.max_commit_keys - 3))
+        # Once the commit is decided, the database must not refuse it. `_end` adds keys of its own.
+        validate_commit(own, replace(limits, max_commit_keys=limits.max_commit_keys - OWN_KEYS))
         guard = replace(seen.guard, intent=Intent(own.puts, own.deletes))
         put, own = Put(seen.unchanged.key, encode(guard)), _translated(own, seen.place)
         if len(put.value) > limits.max_value_bytes:

@@ -10,14 +10,11 @@ from msgspec.structs import replace
 from ...errors import SplitApart, Unsupported
 from ...ports.store import Commit, Entry, Page, Store, StoreGuarantees, Watch, validate_commit, validate_scan
 from ..split import apart
-from .partitions import Partitions
+from .partitions import OWN_KEYS, Partitions
 from .reading import SplitWatch, filtered, merged, scan, together
 from .records import written
 
 __all__ = ["Flattened", "Router"]
-
-_OWN_KEYS = 3
-"""Room in each commit for the guard, its check, and the note for the mover."""
 
 
 class Router:
@@ -33,7 +30,7 @@ class Router:
         self._main = main
         self._maps = f"{app}/map/"
         limits = main.guarantees
-        self.guarantees: StoreGuarantees = replace(limits, max_commit_keys=limits.max_commit_keys - _OWN_KEYS)
+        self.guarantees: StoreGuarantees = replace(limits, max_commit_keys=limits.max_commit_keys - OWN_KEYS)
         self.db_system: str = getattr(main, "db_system", limits.engine)
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = main.grant
         self.renew: Callable[[int], Coroutine[Any, Any, None]] = main.renew

@@ -23,6 +23,8 @@ __all__ = ["Routing"]
 
 _CONNECT_S = 3.0
 """How long anybody waits for a connection. The attempt itself continues."""
+_FIRST_CONNECT_S = 20.0
+"""The same before the first move: a new database may have to create its tables."""
 _RESHARD = "`coterie data export` and `import` into new databases bring all data back into the main one"
 
 
@@ -162,7 +164,8 @@ class Routing:
                 self._connecting[url] = task = asyncio.create_task(self._reach(url))
                 task.add_done_callback(partial(self._connecting.pop, url))
         if self._connecting:
-            await asyncio.wait(tuple(self._connecting.values()), timeout=_CONNECT_S)
+            timeout_s = _CONNECT_S if self.table.plan else _FIRST_CONNECT_S
+            await asyncio.wait(tuple(self._connecting.values()), timeout=timeout_s)
 
     async def _reach(self, url: str) -> None:
         try:
