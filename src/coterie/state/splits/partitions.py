@@ -32,7 +32,7 @@ from ..fencing import unapplied
 from .records import MAIN, Guard, Intent, Placement, encode, read_guard, written
 from .routing import Routing
 
-__all__ = ["Partitions", "Seen", "Waiting"]
+__all__ = ["ABANDONED_S", "OWN_KEYS", "Partitions", "Seen", "Waiting"]
 
 T = TypeVar("T")
 

@@ -13,7 +13,22 @@ from ...codec import record_decoder
 from ...ports.store import Commit, Entry, Put
 from ..split import tables_prefix
 
-__all__ = ["MAIN", "Guard", "Intent", "Keys", "Move", "Placement", "Sharding", "Table", "balanced"]
+__all__ = [
+    "MAIN",
+    "Guard",
+    "Intent",
+    "Keys",
+    "Move",
+    "Placement",
+    "Sharding",
+    "Table",
+    "balanced",
+    "encode",
+    "read_changed",
+    "read_guard",
+    "read_table",
+    "written",
+]
 
 PARTITIONS = 256
 MAIN = "main"
