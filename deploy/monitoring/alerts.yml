@@ -116,6 +116,27 @@ groups:
         annotations:
           summary: "Some nodes of {{ $labels.job }} get no answer from others."
           description: "Check the network between them. Run `coterie doctor APP`."
+      - alert: CoterieReplicaBehind
+        expr: max by (job, map) (coterie_replication_lag_seconds) > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of {{ $labels.map }} is {{ $value | humanizeDuration }} behind."
+          description: "Reads there are stale. Run `coterie maps APP`."
+      - alert: CoterieReplicaUnreachable
+        expr: max by (job) (coterie_replication_unreachable_peers) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of {{ $labels.job }} is unreachable, and may hold writes that no other has."
+          description: "Bring it back, or forget it if it is gone for good. Run `coterie maps APP`."
+      - alert: CoterieReplicaDiskFailing
+        expr: coterie_replication_disk_failing > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its eventual and causal maps."
+          description: "Free some space, or repair the disk. Run `coterie doctor APP`."
       - alert: CoterieLeaseLost
         expr: |
           increase(coterie_member_leases_lost_total[15m]) > 0

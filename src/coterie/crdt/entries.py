@@ -19,7 +19,7 @@ from . import paths, tree
 from .dots import Dot, Positive, VersionVector
 from .tree import Entry
 
-__all__ = ["EMPTY", "Change", "Delta", "Draft", "Entries", "Entry", "merge", "pack", "unpack"]
+__all__ = ["EMPTY", "Change", "Delta", "Draft", "Entries", "Entry", "merge", "pack", "pack_encoded", "unpack"]
 
 Change: TypeAlias = tuple[bytes, tuple[Dot, ...], bytes | None]
 """A path, the dots of the entries that are removed there, and the content of the new entry, if any."""
@@ -181,6 +181,12 @@ def pack(entries: Entries) -> bytes | Entries:
         return entries
     packed = entries.encode()
     return packed if len(packed) <= _MAX_PACKED_BYTES else entries
+
+
+def pack_encoded(encoded: bytes) -> bytes | Entries:
+    """Return `pack(Entries.decode(encoded))` without validation, for bytes that were validated before."""
+    few = encoded[0] <= 0x90 + _MAX_PACKED_ENTRIES  # MessagePack's header of a short array.
+    return encoded if few and len(encoded) <= _MAX_PACKED_BYTES else unpack(encoded)
 
 
 def unpack(packed: bytes | Entries) -> Entries:

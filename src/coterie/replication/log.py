@@ -21,7 +21,7 @@ from ..crdt import Delta, Dot, Entries, VersionVector, merge
 from ..errors import CorruptData, TooLarge, Unavailable
 from .history import Change, History, Numbers
 from .roster import CAUSAL
-from .table import Table, add_rows, encode_rows
+from .table import Table, encode_rows, load_rows
 from .uploads import UPLOAD, Upload, read_upload
 
 if TYPE_CHECKING:
@@ -303,16 +303,22 @@ class ReplicaLog:
 
             async def merge_keys(keys: Iterator[str], ours: Table, our_seen: VersionVector) -> None:
                 nonlocal chunks
+                # As in a rebuild: this copy has seen none of the other's writes, so it has deleted none.
+                unrelated = our_seen.keys().isdisjoint(seen)
                 while part := list(itertools.islice(keys, _SLICE)):
                     rows = []
                     for key in part:
+                        if unrelated and ours.get(key) is None and within(key) and (packed := table.get(key)):
+                            joined.set_packed(key, packed)
+                            rows.append((key, packed))
+                            continue
                         before = after = ours.entries(key)
                         if within(key) and ours.get(key) != table.get(key):
                             after = merge(before, our_seen, table.entries(key), seen)
                         if after is not before or key in touched:
                             joined.set(key, after)
-                            changed.append(key)
                             rows.append((key, joined.get(key) or after))
+                    changed.extend(key for key, _ in rows)
                     for chunk in encode_rows(rows):
                         await self._append(_Rows(chunk))
                         chunks += 1
@@ -362,7 +368,7 @@ class ReplicaLog:
                 self._chunks.append(record.chunk)
             case _Joined():
                 for chunk in self._chunks[len(self._chunks) - record.chunks :]:
-                    add_rows(self.table, chunk)
+                    load_rows(self.table, chunk)
                     await asyncio.sleep(0)
                 self._chunks.clear()
                 self._advance(record.seen)

@@ -10,8 +10,9 @@ import msgspec
 
 from ..codec import record_decoder
 from ..crdt import EMPTY, Entries, pack, unpack
+from ..crdt.entries import pack_encoded
 
-__all__ = ["Packed", "Table", "add_rows", "decode_rows", "encode_rows"]
+__all__ = ["Packed", "Table", "add_rows", "decode_rows", "encode_rows", "load_rows"]
 
 Packed: TypeAlias = bytes | Entries
 
@@ -44,12 +45,16 @@ class Table:
 
     def set(self, key: str, entries: Entries) -> None:
         """Replace the entries of `key`. Empty entries remove the key."""
+        self.set_packed(key, pack(entries) if entries else None)
+
+    def set_packed(self, key: str, packed: Packed | None) -> None:
+        """Replace what `get` returns for `key`."""
         index = bisect_right(self._firsts, key) - 1
         if self._shared[index]:
             self._pages[index], self._shared[index] = self._pages[index].copy(), False
         page = self._pages[index]
-        if entries:
-            page[key] = pack(entries)
+        if packed is not None:
+            page[key] = packed
         else:
             page.pop(key, None)
         if len(page) > _PAGE_KEYS:
@@ -96,6 +101,13 @@ def encode_rows(rows: Iterable[tuple[str, Packed]]) -> Iterator[bytes]:
 def decode_rows(chunk: bytes) -> Iterator[tuple[str, Entries]]:
     """Yield the keys of a chunk with their entries. Raises `CorruptData`."""
     return ((key, Entries.decode(encoded)) for key, encoded in _decode(chunk))
+
+
+def load_rows(table: Table, chunk: bytes) -> None:
+    """Write the keys of a chunk from this node's own files, which have checksums, to `table`."""
+    nothing = EMPTY.encode()
+    for key, encoded in _decode(chunk):
+        table.set_packed(key, None if encoded == nothing else pack_encoded(encoded))
 
 
 def add_rows(table: Table, chunk: bytes) -> None:
