@@ -206,25 +206,19 @@ class Inspector:
             behind[label] += (most := max((each.changes for each in owed), default=0))
             hints[label] += 0 if report.owner else most
             lag[label] = max([lag.get(label, 0.0), *(each.lag_s for each in owed)])
-        for name, text, values in (
-            ("keys", "Keys in this node's replica.", keys),
-            ("backlog_changes", "Changes that the slowest other replica lacks.", behind),
-            ("lag_seconds", "The age of the oldest change that another replica lacks.", lag),
-            ("hints", "Changes that this node keeps until their owners have them.", hints),
-        ):
-            yield gauges(f"coterie_replication_{name}", text, ("map",), values)
+        yield gauges("coterie_replication_keys", "Keys in this node's replica.", ("map",), keys)
+        text = "Changes that the slowest other replica lacks."
+        yield gauges("coterie_replication_backlog_changes", text, ("map",), behind)
+        text = "The age of the oldest change that another replica lacks."
+        yield gauges("coterie_replication_lag_seconds", text, ("map",), lag)
+        yield gauges("coterie_replication_hints", "Changes that wait for their owners.", ("map",), hints)
+        text = "Replicas that do not answer this node."
+        yield gauge("coterie_replication_unreachable_peers", text, len(self._unreachable()))
         history = sum(log.history.size for log in storage.logs.values())
-        for name, text, value in (
-            ("unreachable_peers", "Replicas that do not answer this node.", len(self._unreachable())),
-            ("history_bytes", "Memory for changes that some replica lacks.", history),
-            ("disk_bytes", "The size of the replica's files.", storage.journal.size),
-            (
-                "disk_failing",
-                "1 while the replica cannot write its files.",
-                int(bool(storage.journal.problem)),
-            ),
-        ):
-            yield gauge(f"coterie_replication_{name}", text, value)
+        yield gauge("coterie_replication_history_bytes", "Memory for changes that a peer lacks.", history)
+        yield gauge("coterie_replication_disk_bytes", "The size of the replica.", storage.journal.size)
+        text = "1 while the replica cannot write its files."
+        yield gauge("coterie_replication_disk_failing", text, int(bool(storage.journal.problem)))
         traffic: dict[tuple[str, ...], float] = {
             (way,): events.pop(f"bytes_{way}") for way in ("sent", "received")
         }
