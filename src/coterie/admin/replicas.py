@@ -222,9 +222,15 @@ def _total(mapping: MergedMap[Any], *counts: dict[str, dict[str, int]]) -> int:
 
 
 def _block(runtime: Runtime) -> ReplicationBlock:
-    if not runtime.app.declared(MergedMap):
-        raise NotFound(f"{runtime.app.name} declares no eventual or causal map")
+    if reason := _why_no_replicas(runtime):
+        raise NotFound(reason)
     return runtime.block(ReplicationBlock)
+
+
+def _why_no_replicas(runtime: Runtime) -> str:
+    if runtime.config.edge:
+        return "an edge node does not see the replicas; ask in the centre"
+    return "" if runtime.app.declared(MergedMap) else "this app has no eventual or causal map"
 
 
 async def _ask(
@@ -252,11 +258,11 @@ async def survey(runtime: Runtime, *, count: bool = False) -> Survey:
 async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     """Return all maps, and how far their replicas agree. With `count`, nodes count keys and conflicts."""
     summaries = await maps(runtime)
-    if not runtime.app.declared(MergedMap):
-        strong = [MapHealth(**msgspec.structs.asdict(each)) for each in summaries]
-        return Replication(
-            healthy=True, summary="This app has no eventual or causal map.", detail="", maps=strong, nodes=[]
-        )
+    if reason := _why_no_replicas(runtime):
+        strong = [
+            MapHealth(**msgspec.structs.asdict(each)) for each in summaries if each.consistency == "strong"
+        ]
+        return Replication(healthy=True, summary=f"{reason.capitalize()}.", detail="", maps=strong, nodes=[])
     found = await survey(runtime, count=count)
     healths, nodes = list(map(found.health, summaries)), list(found.nodes())
     trouble = _trouble(healths, nodes)

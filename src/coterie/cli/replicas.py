@@ -100,7 +100,7 @@ def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
             found, maps=[find("map", name, {each.name: each for each in found.maps})]
         )
     if json_:
-        print_json(found)
+        print_json({**msgspec.structs.asdict(found), "edges": far})
         return
     _print_maps(found.maps)
     if found.nodes:
@@ -111,18 +111,12 @@ def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
             echo(f"and {len(far) - _MAX_EDGES:,} more: coterie edges {target}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
     echo(f"{summary}\n{visible(found.detail)}".rstrip())
-    for each in found.maps:
-        if (
-            only := "different"
-            if each.behind and not found.healthy
-            else "conflicts"
-            if each.conflicts
-            else ""
-        ):
-            echo(
-                click.style("try:   ", fg="cyan") + f"coterie maps compare {target} {each.name} --only {only}"
-            )
-            break
+    worth_a_look = [
+        f"{each.name} --only different" for each in found.maps if each.behind and not found.healthy
+    ]
+    worth_a_look += [f"{each.name} --only conflicts" for each in found.maps if each.conflicts]
+    if worth_a_look:
+        echo(click.style("try:   ", fg="cyan") + f"coterie maps compare {target} {worth_a_look[0]}")
 
 
 async def _without_engine(app: App, config: NodeConfig) -> Replication:

@@ -214,7 +214,7 @@ WRONG = [
     (("policies", "APP", "Sums.ad"), "no service or method 'Sums.ad'", "did you mean Sums.add?"),
     (("policies", "APP", "qqq"), "no service or method 'qqq'", "there are: Sums, Sums.add"),
     (("map", "gett"), "no such command 'gett'. Did you mean 'get'?", "coterie map --help"),
-    (("map", "watch"), "no such command 'watch'. There are: delete, drop-index", "coterie map --help"),
+    (("map", "follow"), "no such command 'follow'. There are: delete, drop-index", "coterie map --help"),
     (("lab", "start"), "no such command 'start'. There are: install, list, up", "coterie lab --help"),
     (("map", "get", "APP", "number", "x"), "no map 'number'", "did you mean numbers?"),
     (("map", "get", "APP", "qqq", "x"), "no map 'qqq'", "there are: notes, numbers"),

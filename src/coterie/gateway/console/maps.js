@@ -37,7 +37,10 @@ export function maps() {
     const merged = all.filter(({ consistency }) => consistency !== "strong");
     const chosen = merged.find(({ name }) => name === param("map")) ?? merged.at(0);
     return [
-      headline(summary, chosen ? detail : prose('Declare one with `app.map(…, consistency="eventual")`.')),
+      headline(
+        summary,
+        chosen ? detail : prose('This page shows the replicas of `app.map(…, consistency="eventual")`.'),
+      ),
       panel("Maps", { note: `as ${about().node} sees them` }, mapTable(all, chosen), footer(cli("maps"))),
       chosen && [replicaPanel(chosen, nodes), edgePanel(chosen), valuePanel(chosen)],
     ];
