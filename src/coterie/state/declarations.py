@@ -109,7 +109,7 @@ class StateDeclarations(Declarations):
                     f"split and durability do not apply to the {consistency} map {name!r}",
                     hint="replicas=N spreads it, and a write with write=2 survives the loss of a machine",
                 )
-            self.features |= {"replication", "sessions"} if consistency == "causal" else {"replication"}
+            self.features.update({"replication", "sessions"} if consistency == "causal" else {"replication"})
             return self.declare("map", merged)
         if replicas:
             raise InvalidConfiguration(f'replicas= of the map {name!r} needs consistency="eventual"')

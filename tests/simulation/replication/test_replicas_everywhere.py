@@ -19,6 +19,7 @@ from coterie import (
     InvalidArgument,
     NotFound,
     Outcome,
+    Overloaded,
     PermissionDenied,
     Principal,
     Quota,
@@ -31,7 +32,7 @@ from coterie import (
     as_tenant,
 )
 from coterie.errors import InvalidConfiguration, TooLarge
-from coterie.replication import local, storage
+from coterie.replication import journal, local, storage
 from coterie.replication.access import Access
 from coterie.replication.history import History
 from coterie.replication.local import LocalReplica
@@ -286,6 +287,30 @@ async def test_bad_arguments_change_nothing(site: Site) -> None:
     assert await site.contents("a") == {}
     with pytest.raises(InvalidConfiguration, match="twice"):
         app.map("carts", int)
+
+
+@simulated
+async def test_queues_watches_and_loans_are_bounded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.start("a")
+    await site.connect("x")
+    await site.connect("y")
+    late = site.on("x", carts.update("ann", lambda cart: (cart.add("late"), site.world.partition("x"))))
+    await asyncio.sleep(0.5)
+    await site.on("y", add("ann", "apple"))  # It waits until the loan to x has ended.
+    with pytest.raises(Unavailable):
+        await late
+    site.world.heal()
+    await site.agree("a", {"ann": {"apple"}})
+
+    async def flood() -> None:
+        await asyncio.gather(*(add("bob", str(number)) for number in range(10)))
+
+    monkeypatch.setattr(journal, "MAX_PENDING_BYTES", 100)
+    monkeypatch.setattr(local, "MAX_FEEDS", 0)
+    with pytest.raises(Overloaded, match="waiting for the disk"):
+        await site.on("a", flood())
+    with pytest.raises(Overloaded, match="watches already"):
+        await site.on("y", anext(carts.watch()))
 
 
 QUORUMS = test_quorums_overlap_repair_and_fail_with_the_true_outcome
