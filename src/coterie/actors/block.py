@@ -48,7 +48,8 @@ class ActorBlock(Block):
         self.channels: Channels = Channels(runtime.ports.wire)
         """Apart from those of services, because they are cut when a node loses its lease."""
         self.detector: DeadlockDetector = DeadlockDetector(runtime)
-        self.new_id: Callable[[], str] = map(f"{runtime.id}%x".__mod__, itertools.count()).__next__
+        numbers = itertools.count()
+        self.new_id: Callable[[], str] = lambda: f"{runtime.id}{next(numbers)}"
         self.events: Counter = Counter(
             "coterie_actor_events_total",
             "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
@@ -97,7 +98,7 @@ class ActorBlock(Block):
             spec, unit = host.spec, host.spec.keys.unit
             units[unit] = Unit(unit, PARTITIONS, partial(Partition, host), _HANDOVER_S)
             for name, method in spec.service.methods.items():
-                receive = partial(host.receive, spec.method(name))
+                receive = host.receiver(spec.method(name))
                 dispatcher.delegate(method, receive, runtime.bindings[spec.service].forward)
         runtime.subscriptions += tuple(units)
         self._groups = Groups(runtime, group_keys(runtime.app.name), units)

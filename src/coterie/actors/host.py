@@ -115,30 +115,35 @@ class Host:
         self._events = block.events
         self._observed = runtime.operations.observed("message")
 
-    def receive(self, method: Method, key: str, *arguments: Any) -> Coroutine[Any, Any, bytes]:
-        """Handle the current call, and return its encoded reply. Raises `Moved` on the wrong node."""
-        here, spec = CURRENT.get(), self.spec
-        sent = here.metadata
-        if sent is None or sent.message is None:
-            raise InvalidArgument(f"{spec.name} is an actor, and was called as a service")
-        path = spec.path(key) if spec.per_tenant else key
-        activation = self.active.get(path) or self.activate(path)
-        activation.messages += 1
-        turn = Turn(
-            activation,
-            method,
-            arguments,
-            sent.message,
-            sent.callers,
-            not sent.retry,
-            False,
-            method.deduplicated,
-        )
-        if sent.idempotency_key is not None:
-            who = sent.principal and sent.principal.identity
-            turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
-            turn.first, turn.keyed = False, True
-        return self.observe(turn, here) if self._observed else activation.run(turn, here)
+    def receiver(self, method: Method) -> Callable[..., Coroutine[Any, Any, bytes]]:
+        """Return what answers calls of a method with encoded replies, or with `Moved` on the wrong node."""
+        spec = self.spec
+
+        def receive(key: str, *arguments: Any) -> Coroutine[Any, Any, bytes]:
+            here = CURRENT.get()
+            sent = here.metadata
+            if sent is None or sent.message is None:
+                raise InvalidArgument(f"{spec.name} is an actor, and was called as a service")
+            path = spec.path(key) if spec.per_tenant else key
+            activation = self.active.get(path) or self.activate(path)
+            activation.messages += 1
+            turn = Turn(
+                activation,
+                method,
+                arguments,
+                sent.message,
+                sent.callers,
+                not sent.retry,
+                False,
+                method.deduplicated,
+            )
+            if sent.idempotency_key is not None:
+                who = sent.principal and sent.principal.identity
+                turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
+                turn.first, turn.keyed = False, True
+            return self.observe(turn, here) if self._observed else activation.run(turn, here)
+
+        return receive
 
     async def observe(self, turn: Turn, here: Call) -> bytes:
         """Run a turn as an operation."""

@@ -164,7 +164,10 @@ class ActorSpec:
         """Return an object that passes its key to each method of the service's `client`."""
 
         def keyed(call: Callable[..., Any]) -> Callable[..., Any]:
-            return lambda self, /, *args, **kwargs: call(client, self.key, *args, **kwargs)
+            def send(self: _Reference, /, *args: Any, **kwargs: Any) -> Any:
+                return call(client, self.key, *args, **kwargs) if args or kwargs else call(client, self.key)
+
+            return send
 
         methods = {name: keyed(getattr(type(client), name)) for name in self.service.methods}
         return type(self.name, (_Reference,), {"__slots__": (), **methods})(None)

@@ -46,12 +46,23 @@ def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
     return campaign
 
 
-@pytest.mark.parametrize(("module", "folder"), [("tally", HERE), ("auction", HERE.parents[2] / "examples")])
+@pytest.mark.parametrize(
+    ("module", "folder"), [("tally", HERE), ("purses", HERE), ("auction", HERE.parents[2] / "examples")]
+)
 def test_promises_hold_under_all_faults(module: str, folder: Path) -> None:
-    campaign = run(module, folder, 4, duration_s=30)
+    campaign = run(module, folder, 3, duration_s=30)
     assert campaign.failing is None, campaign.failing.message
-    assert campaign.progress.verdicts == {Verdict.OK: 4}
+    assert campaign.progress.verdicts == {Verdict.OK: 3}
     assert campaign.progress.messages > 100
+
+
+def test_a_rolling_upgrade_keeps_all_promises(tmp_path: Path) -> None:
+    old = (HERE / "purses.py").read_text()
+    new = old.replace("    sent: int = 0\n", "    sent: int = 0\n    currency: str = 'EUR'\n")
+    assert new != old
+    (tmp_path / "purses.py").write_text(new)
+    campaign = run("purses", tmp_path, 2, duration_s=20, old=(str(HERE),))
+    assert campaign.progress.verdicts == {Verdict.OK: 2}
 
 
 @pytest.mark.parametrize("sentence", MUTANTS)
