@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ..context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ..errors import (
+    CoterieError,
     Fenced,
     InvalidArgument,
     KeyReused,
@@ -69,7 +70,7 @@ class Activation:
         """The state after the last turn, which may not be saved yet."""
         self._newer: Entry | None = None
         """The stored state, if it has fields that only a later version of the program knows."""
-        self._ready = self._ended = self._edited = False
+        self._ready = self._ended = self._outdated = False
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def run(self, turn: Turn, here: Call) -> Coroutine[Any, Any, bytes]:
@@ -78,7 +79,7 @@ class Activation:
             turn.method.awaits
             or self.pending
             or self.saver
-            or self._edited
+            or self._outdated
             or not (self._ready and turn.first)
         ):
             return self._run_in_order(turn, here)
@@ -96,7 +97,11 @@ class Activation:
                 self.turn = turn
             else:
                 await self._wait(turn)
-            if not (self._ready and turn.first) or self._edited or (method.awaits and self.saver is not None):
+            if (
+                not (self._ready and turn.first)
+                or self._outdated
+                or (method.awaits and self.saver is not None)
+            ):
                 recorded = await self._prepare(turn, here)
                 if recorded is not None:
                     return recorded
@@ -124,6 +129,8 @@ class Activation:
             if not isinstance(error, Exception):
                 raise
             failure = await self._failed(turn, error)
+            if reply and here.acted and isinstance(error, CoterieError):
+                error.outcome = Outcome.UNKNOWN  # Its state was refused, but it has done other things.
         finally:
             here.execution, turn.running = None, False
         if self.saver is None:
@@ -137,7 +144,7 @@ class Activation:
         return reply
 
     async def _run_reentrant(self, turn: Turn, here: Call) -> bytes:
-        if not self._ready or (self._edited and self.turn is None):
+        if not self._ready or (self._outdated and self.turn is None):
             await self._wait(turn)
             await self._prepare(turn, here)
             self._release()
@@ -199,7 +206,7 @@ class Activation:
 
     async def _prepare(self, turn: Turn, here: Call) -> bytes | None:
         """Activate the actor if necessary. Return the reply if the message has been handled already."""
-        if self._edited:
+        if self._outdated:
             if self.saver is not None:
                 await self.saver.saved()
             self.passivate("evicted")
@@ -219,14 +226,14 @@ class Activation:
         entry = await self._get(self.host.spec.keys.replies + turn.id)
         return None if entry is None else self._replay(turn, read_reply(self.unseal(entry.value)))
 
-    async def _get(self, key: str) -> Entry | None:
+    async def _get(self, key: str, outcome: Outcome = Outcome.NOT_APPLIED) -> Entry | None:
         try:
             await self.partition.owner.settle()
             return await self.host.store.get(key)
-        except Replaced:
-            raise self._moved() from None
-        except Unavailable as error:
-            raise Moved(f"{self.name} could not be read: {error}") from error
+        except (Replaced, Unavailable) as error:
+            raise Moved(
+                f"{self.name} could not be read: {str(error) or 'it has moved'}", outcome=outcome
+            ) from error
 
     async def _activate(self, turn: Turn, here: Call) -> None:
         host, spec = self.host, self.host.spec
@@ -293,7 +300,7 @@ class Activation:
         if isinstance(error, Fenced | LeaseLost) and turn.execution is not None:
             self.host.forget_leases()
             owner = self.partition.owner
-            if turn.first or version_of(await self._get(owner.key)) != owner.version:
+            if turn.first or version_of(await self._get(owner.key, Outcome.UNKNOWN)) != owner.version:
                 return Moved(f"a step of {self.name} was refused: {error}", outcome=Outcome.UNKNOWN)
         if turn.replies and not turn.first and errors.find(error) and outcome_of(error) is Outcome.UNKNOWN:
             sent = errors.to_failure(error)
@@ -358,7 +365,7 @@ class Activation:
 
     def reload(self) -> None:
         """Let the next message go to a new activation, which reads the state again."""
-        self._edited = True
+        self._outdated = True
 
     def passivate(self, why: str) -> None:
         """Remove the actor from memory, and turn away the messages in its mailbox. Idempotent."""

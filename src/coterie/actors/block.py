@@ -27,7 +27,7 @@ from .spec import ActorSpec
 __all__ = ["ActorBlock"]
 
 _HANDOVER_S = 2.0
-"""How long running messages may hold up a partition that moves. Slower ones run again on the new owner."""
+"""How long a closed partition waits for its last turns. Slower ones run again on the new owner."""
 _GAUGES = (
     ("coterie_actor_partitions", "partitions", "Partitions that this node owns."),
     ("coterie_actors_active", "active", "Actors in the memory of this node."),

@@ -30,6 +30,9 @@ __all__ = ["Host", "Partition"]
 
 _log = logging.getLogger("coterie.actors")
 _SWEEP_S = 2.0
+_POLL_S = 0.005
+_LONG_TURN_S = 10.0
+"""How long a partition that should move stays open for a turn that was already running."""
 _EVICTION_TRIES = 1000
 _HOT_PER_S, _HOT_SHARE, _HOT_WAITING = 100, 0.25, 32
 
@@ -40,6 +43,8 @@ class Partition:
     def __init__(self, host: Host, owner: Ownership) -> None:
         self.owner: Ownership = owner
         self.active: dict[str, Activation] = {}
+        self.leaving: set[str] = set()
+        """The actors whose last turn a handover waits for. They must not be activated here again."""
         self.reminders: Reminders = Reminders(host, self)
         self._host = host
         self._boottime = host.clock.boottime
@@ -64,14 +69,18 @@ class Partition:
             raise
 
     async def finish(self, within_s: float) -> None:
-        busy, time = (
-            [each for each in self.active.values() if each.pending or each.saver],
-            self._host.loop.time,
-        )
-        until = time() + within_s
+        """Let the running turns end. Other actors keep working meanwhile: those turns may call them."""
+        time, running = self._host.loop.time, [each.turn for each in self.active.values() if each.turn]
+        for turn in running:
+            turn.activation.reload()
+        until = time() + _LONG_TURN_S
+        while time() < until and (running := [turn for turn in running if turn.activation.turn is turn]):
+            self.leaving = {turn.activation.path for turn in running}
+            await asyncio.sleep(_POLL_S)
+        busy, until = [each for each in self.active.values() if each.pending or each.saver], time() + within_s
         self.close()
-        while time() < until and any(each.pending or each.saver for each in busy):  # noqa: ASYNC110 - brief and rare
-            await asyncio.sleep(0.005)
+        while time() < until and (busy := [each for each in busy if each.pending or each.saver]):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
 
     def close(self) -> None:
         """Start no more turns. Those that are running can commit until the partition is released."""
@@ -153,7 +162,7 @@ class Host:
     def activate(self, path: str) -> Activation:
         """Return a new activation. Its first turn loads the state."""
         partition = self.partitions.get(partition_of(path))
-        if partition is None or not partition.is_owned():
+        if partition is None or not partition.is_owned() or path in partition.leaving:
             raise Moved(f"{self.runtime.name} does not own the partition of {self.spec.name}[{path}]")
         if len(self.active) >= self.spec.max_active:
             self._evict()

@@ -178,7 +178,7 @@ class _Guard:
         request.target = target
         # A request id is free text that would appear in this app's logs. A session belongs to one app.
         request.metadata = msgspec.structs.replace(
-            metadata, principal=who, request_id=None, causal=None, wants_causal=False
+            metadata, principal=who, request_id=None, causal=None, wants_causal=False, callers=()
         )
         return True
 

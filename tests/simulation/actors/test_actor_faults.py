@@ -14,6 +14,7 @@ from coterie import Actor, App, CoterieError, NotFound, Outcome, Unavailable, de
 from coterie.actors.activation import Activation
 from coterie.actors.client import ActorBinding
 from coterie.actors.host import Partition
+from coterie.actors.records import partition_of
 from coterie.actors.saving import Saver
 from coterie.app.compatibility import compare
 from coterie.topics.groups import Ownership
@@ -180,6 +181,22 @@ async def test_nodes_come_and_go_without_a_failed_call() -> None:
         await c.balanced(within_s=0.5)
         await c.kill(1)
         await calls
+
+
+@virtual
+async def test_a_handover_waits_for_a_slow_message_without_stopping_its_neighbors() -> None:
+    async with Pads(2) as c:
+        key = c.key_on(1)
+        neighbor = next(k for k in map(str, range(9999)) if partition_of(k) == partition_of(key))
+        calls = asyncio.gather(c.pad(key).relay([neighbor, key], "peek", 4), c.pad(key).add("x"))
+        await asyncio.sleep(0.1)
+        draining = asyncio.create_task(c.nodes[1].drain())
+        await asyncio.sleep(0.1)
+        with deadline(0.1):
+            await c.pad(neighbor).add("y")
+        assert await calls == [[], ["x"]]
+        await draining
+        assert key in host_of(c.nodes[0]).active
 
 
 @virtual

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+import pydantic
 import pytest
 from actor_kit import ActorCluster, Notes, Pads, Refused, host_of, virtual
 
@@ -307,6 +308,34 @@ async def test_bad_keys_and_arguments_are_refused() -> None:
         with pytest.raises(InvalidArgument, match="parameter `item`"):
             await c.pad("a").add(1)
         await c.pad("/" * 200).later("x", 1)
+
+
+class Model(pydantic.BaseModel):
+    tags: set[str] = set()
+
+
+@pytest.mark.parametrize(
+    ("tp", "value"), [(None, None), (dict[str, int], {"a": 1}), (Model, Model(tags={"a", "b"}))]
+)
+@virtual
+async def test_state_of_the_wrong_type_is_refused_with_its_true_outcome(tp: Any, value: Any) -> None:
+    app = App("typed")
+    marks = app.map("marks", int)
+
+    @app.actor
+    class Box(Actor[tp]):
+        async def fill(self, wrong: bool = False, mark: bool = False) -> tp:
+            if mark:
+                await marks.put("a", 1)
+            before, self.state = self.state, "wrong" if wrong else value
+            return before
+
+    box = app.client(Box).for_key("a")
+    async with ActorCluster(app):
+        await box.fill()
+        refused = await outcomes(box.fill(wrong=True), box.fill(wrong=True, mark=True))
+        assert [each.outcome for each in refused] == [Outcome.NOT_APPLIED, Outcome.UNKNOWN]
+        assert await box.fill() == value
 
 
 async def method(self: Any) -> None: ...
