@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar, TypeVarTuple
 
-from ..errors import InvalidArgument, InvalidConfiguration
+from ..errors import InvalidArgument
 from .turns import effects_of
 
 if TYPE_CHECKING:
-    from ..services import ServiceDeclarations
     from ..state.transactions import Publishable
 
 __all__ = ["Actor", "reentrant"]
@@ -28,6 +27,8 @@ class Actor(Generic[S]):
 
     Source: Bernstein et al., "Orleans: Distributed Virtual Actors for Programmability and Scalability", 2014.
     """
+
+    __coterie_actor__: ClassVar[bool] = True
 
     key: str
     """Identifies the actor among those of its type."""
@@ -86,19 +87,6 @@ class Actor(Generic[S]):
     def delete_state(self) -> None:
         """Reset `state` to that of a new actor, and delete its entry. Reminders stay until cancelled."""
         self.state = effects_of(self).delete_state()
-
-    @classmethod
-    def __coterie_client__(cls, app: ServiceDeclarations, **options: Any) -> Any:
-        """Return the result of `app.client(cls)`."""
-        from .spec import ActorSpec
-
-        for spec in app.declared(ActorSpec).values():
-            if spec.cls is cls:
-                return spec.client(app, **options)
-        raise InvalidConfiguration(
-            f"the app {app.name!r} does not declare the actor {cls.__name__}",
-            hint="decorate it with @app.actor",
-        )
 
 
 def reentrant(method: F) -> F:

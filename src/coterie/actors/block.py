@@ -28,12 +28,6 @@ __all__ = ["ActorBlock"]
 
 _HANDOVER_S = 2.0
 """How long a closed partition waits for its last turns. Slower ones run again on the new owner."""
-_GAUGES = (
-    ("coterie_actor_partitions", "partitions", "Partitions that this node owns."),
-    ("coterie_actors_active", "active", "Actors in the memory of this node."),
-    ("coterie_actors_hot", "hot", "Actors that get a large share of the messages, or have a backlog."),
-    ("coterie_actor_reminders_failing", "failing_reminders", "Reminders whose last attempt failed."),
-)
 
 
 class ActorBlock(Block):
@@ -192,11 +186,25 @@ class ActorBlock(Block):
 
     def collect(self) -> Iterable[Family]:
         yield self.events.family()
-        summary = self.summary().items()
-        for metric, field, text in _GAUGES:
-            yield gauges(metric, text, ("actor",), {(name,): getattr(each, field) for name, each in summary})
+        by_type = self._by_type
+        yield gauges(
+            "coterie_actor_partitions", "Partitions that this node owns.", ("actor",), by_type("partitions")
+        )
+        yield gauges("coterie_actors_active", "Actors in this node's memory.", ("actor",), by_type("active"))
+        yield gauges(
+            "coterie_actors_hot", "Actors with a high load or a backlog.", ("actor",), by_type("hot")
+        )
+        yield gauges(
+            "coterie_actor_reminders_failing",
+            "Reminders whose last attempt failed.",
+            ("actor",),
+            by_type("failing_reminders"),
+        )
+
+    def _by_type(self, field: str) -> dict[tuple[str, ...], float]:
+        return {(name,): getattr(each, field) for name, each in self.summary().items()}
 
     def status(self) -> Mapping[str, Any]:
         """Return the totals of all actor types."""
-        summary = self.summary().values()
-        return {field: sum(getattr(each, field) for each in summary) for _, field, _ in _GAUGES}
+        fields = ("partitions", "active", "hot", "failing_reminders")
+        return {field: sum(self._by_type(field).values()) for field in fields}

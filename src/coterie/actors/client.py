@@ -184,9 +184,9 @@ class _Retries:
         self._time = asyncio.get_running_loop().time
         self._plan = plan
         self._path = path
-        self.until = until - _LAST_ATTEMPT_S
+        self.until: float = until - _LAST_ATTEMPT_S
         self._moves = self._failures = 0
-        self.unknown = False
+        self.unknown: bool = False
         """Whether an attempt may have had an effect."""
 
     async def wait(

@@ -104,6 +104,7 @@ class ActorSpec:
             per_tenant=self.per_tenant,
         )
         self._client = self._reference(app.client(facade))
+        app.actor_clients[cls] = self.client
 
     def __repr__(self) -> str:
         return f"the actor {self.name}"

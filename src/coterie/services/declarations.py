@@ -47,6 +47,8 @@ class ServiceDeclarations(Declarations):
             self.admission = services.admission_of(f"the app {name!r}", limit, queue)
         self.clients: dict[str, ServiceSpec] = {}
         """The services that have a client, whether or not this app hosts them."""
+        self.actor_clients: dict[type, Callable[..., Any]] = {}
+        """What makes the clients of each class of actors."""
         self.tuned: list[ClientSpec] = []
         """Clients with a policy or a balancer of their own."""
         self.errors: ErrorRegistry = ErrorRegistry()
@@ -103,7 +105,7 @@ class ServiceDeclarations(Declarations):
         """
 
         def declare(cls: type[S]) -> type[S]:
-            if hasattr(cls, "__coterie_client__"):
+            if hasattr(cls, "__coterie_actor__"):
                 raise InvalidConfiguration(f"{cls.__name__} is an actor", hint="declare it with @app.actor")
             spec = services.describe(cls, name, policy=policy, limit=limit, queue=queue)
             checked_name("a service", spec.name)
@@ -151,9 +153,11 @@ class ServiceDeclarations(Declarations):
 
         For an actor, call `for_key(key)` on the client. It takes no option but `policy`.
         """
-        if (of_actor := getattr(cls, "__coterie_client__", None)) is not None:
+        if (of_actor := self.actor_clients.get(cls)) is not None:
             routed = any((balancer, key, app, version, at, identity))
             return cast("S", of_actor(self, policy=policy, routed=routed))
+        if hasattr(cls, "__coterie_actor__"):
+            raise InvalidConfiguration(f"the actor {cls.__name__} is not declared", hint="add @app.actor")
         from .contracts import Provider
 
         provider = (
