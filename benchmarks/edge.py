@@ -34,7 +34,7 @@ TITLE = "Edge nodes"
 
 Note = Callable[[str, str, float], None]
 _WRITER = protocol.FIRST_WRITER + 0x123456789ABCDEF
-_MONTH, _RECONNECT, _CROWD = "a backlog of a reading a minute", "a reconnect", "connect and upload"
+_MONTH, _RECONNECT, _CROWD = "backlog", "reconnect", "first sync"
 
 
 class Hour(Record):
@@ -78,11 +78,9 @@ async def _backlog(edge: Edge, days: int, note: Note) -> None:
                 state.get(key, EMPTY), edit, (_WRITER, len(log) + 1), time.time()
             )
             log.append((key, delta and delta.encode()))
-    note(
-        _MONTH, "state, compressed", len(zlib.compress(encode({key: [*each] for key, each in state.items()})))
-    )
+    note(_MONTH, "zlib state", len(zlib.compress(encode({key: [*each] for key, each in state.items()}))))
     note(_MONTH, "coterie", await _sync(edge))
-    note(_MONTH, "log, compressed", len(zlib.compress(encode(log))))
+    note(_MONTH, "zlib log", len(zlib.compress(encode(log))))
     note(_MONTH, "log", len(encode(log)))
 
 
@@ -110,7 +108,7 @@ async def _run(days: int, crowd: int, note: Note) -> None:
         await sensor.edge.sleep()
         with centre.on(sensor):
             await _backlog(sensor.edge, days, note)
-        await hours.delete("hall-7/2025-11-01T05", write=2)
+        await hours.update("hall-7/2025-11-01T05", partial(_measure, 1, 1.0), write=2)
         changed = await _sync(sensor.edge)
         note(_RECONNECT, "nothing changed", await _sync(sensor.edge))
         note(_RECONNECT, f"1 of {days * 24} keys changed", changed)
@@ -123,7 +121,7 @@ async def _run(days: int, crowd: int, note: Note) -> None:
             if 2 * crowd + 200 > files:
                 await stack.aclose()
         await hours.update("barrier", partial(_measure, 1, 1.0), write=2)
-        note(_RECONNECT, f"after {crowd:,} other edges wrote", await _sync(sensor.edge))
+        note(_RECONNECT, f"{crowd:,} other edges", await _sync(sensor.edge))
 
 
 def run(quick: bool = False) -> list[Row]:
@@ -131,11 +129,9 @@ def run(quick: bool = False) -> list[Row]:
     samples: dict[str, dict[str, list[Sample]]] = defaultdict(lambda: defaultdict(list))
     days, crowd = (3, 200) if quick else (30, 10_000)
     asyncio.run(_run(days, crowd, lambda part, name, value: samples[part][name].append(Sample(value))))
-    crowded = Goal(f"after {crowd:,} other edges wrote", "nothing changed", at_most=1.5)
+    crowded = Goal(f"{crowd:,} other edges", "nothing changed", at_most=1.5)
     return [
-        *compare(
-            _MONTH, samples[_MONTH], unit="bytes", goals=[Goal("coterie", "state, compressed", at_most=1.25)]
-        ),
+        *compare(_MONTH, samples[_MONTH], unit="bytes", goals=[Goal("coterie", "zlib state", at_most=1.25)]),
         *compare(_RECONNECT, samples[_RECONNECT], unit="bytes", goals=[crowded]),
         *compare(_CROWD, samples[_CROWD], in_flight=100, unit="ms of CPU"),
     ]

@@ -218,6 +218,7 @@ class Edge:
             self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
             raise
         self._connection, self._centre, self._give_up_at = connection, welcome.node, math.inf
+        self._refusals.clear()  # This node may have other rules.
         parked, disk.parked = disk.parked, None
         if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):
             disk.write_as(parked.writer)

@@ -20,6 +20,7 @@ from coterie import (
     Counter,
     InvalidArgument,
     Outcome,
+    Record,
     Text,
     Transaction,
     Unavailable,
@@ -265,6 +266,28 @@ async def test_an_edge_that_falls_behind_compares_again(monkeypatch: pytest.Monk
         await asyncio.gather(*(add(f"a/{n}") for n in range(50)))
         await edge.edge.sync()
         assert len(await on(edge, totals())) == 50
+
+
+async def test_two_versions_keep_each_others_fields() -> None:
+    class Old(Record):
+        parts: Counter
+
+    class New(Old):
+        faults: Counter
+
+    older, newer = App("plant"), App("plant")
+    old, new = (
+        older.map("hours", Old, consistency="eventual"),
+        newer.map("hours", New, consistency="eventual"),
+    )
+    async with Cluster(older, nodes=1, edge_maps="hours") as c:
+        behind, c.app = await c.add_edge("a", "hours"), newer
+        ahead = await c.add_edge("b", "hours")
+        await on(ahead, new.put("k", {"parts": 1, "faults": 7}, write=2))
+        await behind.edge.sync()
+        await on(behind, old.update("k", lambda hour: hour.parts.add(), write=2))
+        hour = await on(ahead, new.get("k", read=2))
+        assert (hour.parts.value, hour.faults.value) == (2, 7)
 
 
 async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> None:

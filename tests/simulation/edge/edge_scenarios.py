@@ -100,6 +100,7 @@ class Oracle:
                 status = call.bindings[Edge].status()
                 assert (status.pending_keys, status.problem) == (0, ""), f"{host}: {status}"
         assert self.removed
+        assert self.calls.keys() == {*CENTRE, *EDGES}
 
 
 def keys_of(host: str) -> list[str]:
@@ -118,9 +119,9 @@ async def start(world: World, oracle: Oracle) -> None:
 
 async def settle(world: World, oracle: Oracle) -> None:
     oracle.writing = False
-    for name in (*CENTRE, *EDGES):
-        world.revive(name)
     for _ in range(50):
+        for name in (*CENTRE, *EDGES):  # One that was still stopping is revived a round later.
+            world.revive(name)
         await asyncio.sleep(5)
         with suppress(AssertionError):
             return await oracle.judge()
