@@ -55,7 +55,9 @@ class LogBlock(Block):
         self._timer: asyncio.TimerHandle | None = None
         self._until: float | None = None
         add_context()
-        conceal("(settings)", runtime.config.cluster_key, runtime.config.http_token)
+        conceal(
+            "(settings)", runtime.config.cluster_key, runtime.config.http_token, runtime.config.edge_token
+        )
         runtime.control.serve("errors", float, self._errors)
         runtime.control.serve("set_log_levels", LevelChange, self._change)
         runtime.control.answer("log_levels", self._levels)

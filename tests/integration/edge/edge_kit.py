@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from coterie import AddWinsSet, App, Counter, Role, allow
+from coterie import AddWinsSet, App, Counter, EncryptionKeys, Role, allow
 from coterie.node import Node, NodeConfig
 from coterie.replication.block import ReplicationBlock
 from coterie.replication.log import ReplicaLog
@@ -17,7 +17,9 @@ app = App("halls")
 SENSOR = app.grant(Role("sensor"), to="service:*")
 OWN = allow(SENSOR, when=lambda q: (q.key or q.arguments["prefix"]).startswith(f"{q.who.name}/"))
 counts = app.map("counts", Counter, consistency="eventual", read=OWN, write=OWN)
-tags = app.map("tags", AddWinsSet[str], consistency="eventual", read=SENSOR, write=OWN)
+tags = app.map(
+    "tags", AddWinsSet[str], consistency="eventual", read=SENSOR, write=OWN, encrypt=EncryptionKeys("k" * 32)
+)
 unruled = app.map("unruled", Counter, consistency="eventual")
 hidden = app.map("hidden", Counter, consistency="eventual", read=SENSOR)
 stock = app.map("stock", int, read=OWN, write=OWN)

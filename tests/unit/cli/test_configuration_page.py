@@ -15,7 +15,7 @@ from coterie.runtime.config import OPTIONS
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
 CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificates", "tls"}
-CLUSTER |= {"tls_members", "tls_peers", "tunnel"}
+CLUSTER |= {"tls_members", "tls_peers", "tunnel", "edge"}
 TAKES = {
     "run": set(OPTIONS),
     "config list": set(OPTIONS),
