@@ -42,6 +42,8 @@ class PrivateModules:
         self._import: Any = builtins.__import__
         self._by_user: dict[str, bool] = {}
         """Whether a top-level module belongs to the program."""
+        self._public: set[str] = set()
+        """Modules that are known not to be private."""
         self._shared: Copies = {}
         """The copies of the world, and of hosts that run no program by its name."""
         self._mounted: Copies | None = None
@@ -57,6 +59,7 @@ class PrivateModules:
                 raise InvalidArgument(f"a program is named as module:function, not {target!r}")
             if not self._is_named(module):
                 self._named += (f"{module}.",)
+                self._public.clear()
         else:
             module, path = getattr(target, "__module__", ""), getattr(target, "__qualname__", "")
             if "<" in path or not self._is_named(module):
@@ -146,7 +149,10 @@ class PrivateModules:
 
     def _take(self) -> Copies:
         """Remove from `sys.modules` what hosts have copies of, and return it."""
-        return {name: sys.modules.pop(name) for name in list(sys.modules) if self._is_private(name)}
+        candidates = [name for name in sys.modules if name not in self._public]
+        taken = {name: sys.modules.pop(name) for name in candidates if self._is_private(name)}
+        self._public.update(name for name in candidates if name not in taken)
+        return taken
 
     def copy(self, name: str) -> ModuleType | None:
         """Return the copy that the running code has of a module, or else that of the world."""

@@ -9,6 +9,7 @@ The hosts are `engine`, `node-1`, `node-2`, ..., one for each client of a worklo
 from __future__ import annotations
 
 import asyncio
+import importlib
 import socket
 from collections import Counter
 from collections.abc import AsyncGenerator
@@ -134,6 +135,8 @@ class _Changes(MemoryWatch):
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = find_app(trial.app)
+    for module in ("topics.api", "detection.health", "runtime.logs"):  # Or each universe would import them.
+        importlib.import_module(f"coterie.{module}")
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
