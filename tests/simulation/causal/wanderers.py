@@ -1,13 +1,26 @@
 """Sessions that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
 
-coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 8s
+    coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 6s --intensity 12
+
+Universes are short, so this program shrinks Coterie's limits. Never import it into a process of the tests.
 """
 
 import random
 
 from coterie import AddWinsSet, App, Counter, Record, Register, RemoveWinsSet, deadline
+from coterie.replication import block, frontier, journal, log, maps, roster, storage, sync
 
 app = App("wanderers")
+vars(maps)["PARTITIONS"] = roster.PARTITIONS = 4  # There are only two keys.
+SMALL_LIMITS = (
+    (sync, "_BATCH_BYTES", 1),  # Changes arrive one by one.
+    (storage, "MAX_HISTORY_BYTES", 1500),  # A replica that is behind needs a whole state.
+    (log, "_SLICE", 1),
+    (journal, "MIN_CHECKPOINT_BYTES", 500),
+    (block, "REPLACE_AFTER_S", 0.5),
+    (block, "COLLECT_S", 1.0),
+    (frontier, "MAX_DOTS", 1),
+)
 
 
 class Item(Record):
@@ -48,6 +61,11 @@ async def act() -> None:
 
 @app.service
 class Forum:
+    def __init__(self) -> None:
+        for module, name, value in random.sample(SMALL_LIMITS, random.randint(0, 3)):
+            assert hasattr(module, name)
+            setattr(module, name, value)
+
     async def act(self) -> None:
         await act()
 

@@ -1,0 +1,62 @@
+"""The program `wanderers`, on a Coterie that lacks one safeguard of merged maps."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from mutation import mutate
+
+from coterie.crdt import merge
+from coterie.replication.access import Access
+from coterie.replication.causal import CausalAccess
+from coterie.replication.frontier import Frontier
+from coterie.replication.history import History
+from coterie.replication.journal import Journal
+from coterie.replication.local import LocalReplica
+from coterie.runtime.session_calls import SessionChannel
+from coterie.testing.history.checkers.causal import GUARANTEES
+from coterie.testing.simulation.program import Trial
+from coterie.testing.simulation.program.scenario import scenario
+
+
+class Mutant(NamedTuple):
+    anomalies: tuple[str, ...]
+    """The simulator must report one of them."""
+    function: Any
+    old: str
+    new: str
+    faults: tuple[str, ...] = ("partition",)
+
+
+ADVANCE = "session.advance(frontier.dots(), needed if reached else ())"
+MUTANTS = {
+    "replies carry no context": Mutant(
+        ("read-your-writes",), SessionChannel._receive, "context is not None", "False"
+    ),
+    "reads are forgotten": Mutant(("monotonic-reads",), CausalAccess._run, ADVANCE, f"reads or {ADVANCE}"),
+    "nobody waits": Mutant(GUARANTEES, Frontier.has, "return not missing", "return True"),
+    "writes do not wait": Mutant(
+        GUARANTEES, CausalAccess._run, "if not reached:", "if reads and not reached:"
+    ),
+    "callers do not wait": Mutant(GUARANTEES, CausalAccess.host, "and required", "and False"),
+    "a stale read resets the session": Mutant(GUARANTEES, CausalAccess._run, " if reached else ()", ""),
+    "late changes count as lost": Mutant(
+        GUARANTEES, Frontier.search, "await self._find_lost(missing)", "missing"
+    ),
+    "changes are relayed out of order": Mutant(
+        (*GUARANTEES, "lost", "resurrected"), History._above, "heapq.merge(*runs)", "itertools.chain(*runs)"
+    ),
+    "no fsync": Mutant(
+        ("lost",), Journal._write, "os.fsync(self._descriptor)", "pass", ("crash", "partition")
+    ),
+    "a join keeps deleted entries": Mutant(("resurrected",), merge, "entry in held", "True", ("kill",)),
+    "a write ignores its quorum": Mutant(("quorum",), LocalReplica.write, "quorum > 1", "False"),
+    "a read ignores its quorum": Mutant(("quorum",), Access.read, "quorum == 1", "True"),
+}
+
+
+def mutated(name: str) -> Any:
+    """Return the scenario of `coterie sim`, with a mutant at work."""
+    mutant = MUTANTS[name]
+    mutate(mutant.function, mutant.old, mutant.new)
+    return scenario(Trial(app="wanderers:app", faults=mutant.faults, duration_s=15, intensity=5, settle_s=20))

@@ -1,0 +1,70 @@
+"""`coterie sim` judges eventual and causal maps without test code, and each of its oracles can fail."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from causal_mutants import MUTANTS
+
+from coterie.crdt import EMPTY, Entries
+from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
+from coterie.testing.simulation.program import Campaign, Trial
+from coterie.testing.simulation.program.evidence import Noted
+from coterie.testing.simulation.program.merged import KeyHistory, Past, Write
+
+HERE = Path(__file__).parent
+PATH = (str(HERE), *sys.path)
+slow = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt", "src/coterie/testing/simulation")
+
+
+@slow
+def test_merged_maps_keep_their_promises() -> None:
+    campaign = Campaign(Trial(app="wanderers:app", duration_s=6, intensity=12), path=PATH, seeds=range(30))
+    for _ in campaign.run():
+        assert campaign.failing is None, campaign.failing.message
+    assert campaign.progress.verdicts == {Verdict.OK: 30}
+    for check in ("acknowledged writes", "keys that converged", "operations in sessions", "quorum reads"):
+        assert campaign.progress.merged[check] > 30
+
+
+@slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_missing_safeguard_is_found(name: str) -> None:
+    target = Target(f"{HERE / 'causal_mutants.py'}:mutated", (name,), PATH)
+    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(150)], jobs=1)
+    with closing(results):
+        assert any(
+            each.promise in {f"merged maps: {it}" for it in MUTANTS[name].anomalies} for each in results
+        )
+
+
+def _after(past: Past, bit: int = 2) -> Past:
+    """Return the past of a new session that has read a write made with `past`."""
+    return Past().after_reading(Write(bit, set(), set(), past=past))
+
+
+@pytest.mark.parametrize(
+    ("past", "guarantee"),
+    [
+        (Past(written=1), "read-your-writes"),
+        (Past(read=1), "monotonic-reads"),
+        (_after(Past(written=1)), "monotonic-writes"),
+        (_after(Past(read=1)), "writes-follow-reads"),
+        (_after(_after(Past(read=1)), 4), "causal-order"),
+    ],
+)
+def test_the_oracle_names_the_guarantee(past: Past, guarantee: str) -> None:
+    history, written, read = (
+        KeyHistory(),
+        Entries.of([(b"path", 7, 1, b"")]),
+        Noted("a", "get", "k", None, 0, 0),
+    )
+    history.add((7, 1), EMPTY, written, 0)
+    assert history.check_session(read, written, past) is None
+    broken = history.check_session(read, EMPTY, past)
+    assert broken is not None
+    assert broken.promise == f"merged maps: {guarantee}"
