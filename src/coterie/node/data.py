@@ -116,7 +116,8 @@ class EngineData:
             page = await self.store.scan(f"{self.app}/", after=after, limit=limit)
             for entry in page.entries:
                 kept_s = self._kept_s(entry) if entry.lease else 0
-                if (kept_s or not entry.lease) and entry.key != move_key(self.app):
+                membership = entry.key.startswith(f"{self.app}/causal-replica/")
+                if (kept_s or not entry.lease) and entry.key != move_key(self.app) and not membership:
                     yield Item(entry.key, entry.value, kept_s)
             if page.entries:
                 after = page.entries[-1].key

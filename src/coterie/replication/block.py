@@ -109,7 +109,7 @@ class ReplicationBlock(Block):
         await Orphans(self.runtime, storage).adopt()  # The first reads must see what was imported.
         if causal:
             self._causal.host(frontier := Frontier(self, self.sync))
-            await frontier.introduce(self._seed)
+            await frontier.register()
 
     def _load_roster(self, storage: Storage) -> None:
         if "roster" not in storage.meta:
@@ -152,7 +152,7 @@ class ReplicationBlock(Block):
             self._repeat("collecting garbage", COLLECT_S, self._collector.run_round)
         self._repeat("adopting unused replicas", 5, Orphans(runtime, storage).adopt)
         if (frontier := self._causal.frontier) is not None:
-            self._repeat("introducing the replica", 1, frontier.withdraw)
+            self._repeat("registering the replica", 1, frontier.register)
             self._repeat("searching for what sessions miss", 0, frontier.search)
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 __all__ = ["Frontier"]
 
 _log = logging.getLogger("coterie.replication")
-_read_replica = record_decoder(Replica, "a new replica")
+_read_replica = record_decoder(Replica, "the name of a replica")
 
 MAX_DOTS = 16
 _COMPACT_EVERY_S = 10.0
@@ -47,13 +47,13 @@ class Frontier:
 
     def __init__(self, block: ReplicationBlock, sync: Synchronizer) -> None:
         self._block, self._sync, self._log = block, sync, sync.log(CAUSAL)
-        self._store, self._prefix = block.runtime.ports.store, f"{block.runtime.app.name}/new-replica/"
+        self._store, self._prefix = block.runtime.ports.store, f"{block.runtime.app.name}/causal-replica/"
         self._time = asyncio.get_running_loop().time
         self._missing: set[Dependency] = set()
         self._lost: dict[Dependency, float] = {}  # Until when each counts as lost.
         self._wanted = asyncio.Event()
         self._compacted_at = float("-inf")
-        self._introduction = ""
+        self._registered = -1
         self._repeats = Repeats()
         block.messenger.serve("causal", object, self._report)
 
@@ -98,24 +98,28 @@ class Frontier:
             hint += "; if a node is gone for good, run `coterie maps forget`"
         return NotHereYet(message, hint=hint)
 
-    async def introduce(self, seed: str) -> None:
-        """Note in the Store that this replica exists, until another one knows it.
+    async def register(self) -> None:
+        """Keep this replica's name in the Store, and remove the names of forgotten ones.
 
-        Otherwise a new node that is cut off at once could take writes that the others then declare lost.
+        Without that list, replicas that have never met would declare each other's writes lost.
         """
-        self._introduction = self._prefix + seed
         roster = self._block.roster
-        if roster.rival is None or not roster.records:
-            maps = {name: each.layout for name, each in self._block.maps.items()}
-            record = Replica(roster.me, "", "", seed, maps, state=ReplicaState.AWAY)
-            await self._try(Commit((Put(self._introduction, msgspec.msgpack.encode(record)),)))
-
-    async def _try(self, commit: Commit) -> bool:
+        if self._registered == (revision := roster.revision):
+            return
+        maps = {name: each.layout for name, each in self._block.maps.items()}
+        me = msgspec.msgpack.encode(Replica(roster.me, "", "", "", maps, state=ReplicaState.AWAY))
+        forgotten = {name for name, each in roster.records.items() if each.state is ReplicaState.FORGOTTEN}
         with suppress(CoterieError, TimeoutError):  # A replica works without the Store.
             async with asyncio.timeout(_STEP_S):
-                await self._store.commit(commit)
-                return True
-        return False
+                names = [each.name for each in await self._registry()]
+                if roster.me not in names:
+                    await self._store.commit(Commit((Put(self._prefix + roster.me, me),)))
+                for name in filter(forgotten.__contains__, names):
+                    await self._store.commit(Commit((), (self._prefix + name,)))
+                self._registered = revision
+
+    async def _registry(self) -> list[Replica]:
+        return [_read_replica(entry.value) for entry in await read_all(self._store, self._prefix)]
 
     async def compact(self) -> None:
         """Write an empty change if `dots` would make a long token."""
@@ -124,12 +128,6 @@ class Frontier:
             with suppress(CoterieError):
                 await self._log.write(f"{name}/", lambda entries, dot: (Delta(dot, ()), entries))
             self._compacted_at = self._time()
-
-    async def withdraw(self) -> None:
-        """Delete the introduction once another replica knows this one."""
-        known = self._introduction and any(peer.reachable for peer in self._sync.peers.values())
-        if known and await self._try(Commit((), (self._introduction,))):
-            self._introduction = ""
 
     async def search(self) -> None:
         """Wait until a session misses changes, and find out whether any replica has them."""
@@ -147,7 +145,8 @@ class Frontier:
         roster, peers = self._block.roster, self._sync.peers.values()
         if any(peer.failures and peer.record.state is ReplicaState.ACTIVE for peer in peers):
             return []
-        roster.merge(_read_replica(entry.value) for entry in await read_all(self._store, self._prefix))
+        # A stranger enters the roster, so that operators can see and forget it. Its own record outranks this.
+        roster.merge(each for each in await self._registry() if each.name != roster.me)
         digest, everything = roster.digest, VersionVector()
         for peer in [each for each in self._sync.peers.values() if each.record.declares(CAUSAL)]:
             if peer.record.state is ReplicaState.STOPPED:  # It has handed off its writes, perhaps in vain.

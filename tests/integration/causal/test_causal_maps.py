@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
+from mutation import fails_with_mutant
 
 from coterie import InvalidArgument, NotHereYet, Outcome, Session, Unavailable, deadline
 from coterie.crdt import Delta
 from coterie.node import Node
 from coterie.replication.block import ReplicationBlock
+from coterie.replication.causal import CausalAccess
 from coterie.replication.roster import CAUSAL
 from coterie.runtime.sessions import Dependency
 from coterie.testing import Cluster
@@ -124,6 +126,20 @@ async def test_the_writes_of_a_node_that_nobody_has_met_are_not_declared_lost() 
         await cluster.restart(newcomer)
         async with at(cluster.nodes[0], seen, wait_s=LONG_S):
             assert (await notes.get("key")).value == "written"
+
+
+async def test_a_node_that_has_met_nobody_declares_nothing_lost(split: Cluster) -> None:
+    seen = await written_on(split.nodes[0])
+    for node in split.nodes:
+        split.network.cut(node.name, "notes-3")
+    async with at(await split.add(), seen, wait_s=0.5):
+        with pytest.raises(NotHereYet):
+            await notes.get("key")
+
+
+async def test_a_broken_stale_read_that_resets_the_session_is_found(split: Cluster) -> None:
+    with fails_with_mutant(CausalAccess._run, " if reached else ()", ""):
+        await test_a_stale_read_forgets_nothing_and_a_write_is_never_stale(split, remote=False)
 
 
 async def test_a_forged_token_is_replaced_and_changes_no_replica() -> None:

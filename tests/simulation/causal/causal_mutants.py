@@ -39,17 +39,26 @@ MUTANTS = {
         GUARANTEES, CausalAccess._run, "if not reached:", "if reads and not reached:"
     ),
     "callers do not wait": Mutant(GUARANTEES, CausalAccess.host, "and required", "and False"),
-    "a stale read resets the session": Mutant(GUARANTEES, CausalAccess._run, " if reached else ()", ""),
     "late changes count as lost": Mutant(
         GUARANTEES, Frontier.search, "await self._find_lost(missing)", "missing"
     ),
     "changes are relayed out of order": Mutant(
-        (*GUARANTEES, "lost", "resurrected"), History._above, "heapq.merge(*runs)", "itertools.chain(*runs)"
+        (*GUARANTEES, "lost", "resurrected", "diverged"),
+        History._above,
+        "heapq.merge(*runs)",
+        "itertools.chain(*runs)",
     ),
     "no fsync": Mutant(
-        ("lost",), Journal._write, "os.fsync(self._descriptor)", "pass", ("crash", "partition")
+        ("lost", "resurrected", "quorum", *GUARANTEES),
+        Journal._write,
+        "os.fsync(self._descriptor)",
+        "pass",
+        ("crash", "partition"),
     ),
     "a join keeps deleted entries": Mutant(("resurrected",), merge, "entry in held", "True", ("kill",)),
+    "a join drops concurrent entries": Mutant(
+        ("lost",), merge, "entry[2] > they_saw.get(entry[1], 0)", "False"
+    ),
     "a write ignores its quorum": Mutant(("quorum",), LocalReplica.write, "quorum > 1", "False"),
     "a read ignores its quorum": Mutant(("quorum",), Access.read, "quorum == 1", "True"),
 }

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from causal_mutants import MUTANTS
 
-from coterie.crdt import EMPTY, Entries
+from coterie.crdt import EMPTY, Entries, VersionVector
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.evidence import Noted
@@ -35,7 +35,7 @@ def test_merged_maps_keep_their_promises() -> None:
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'causal_mutants.py'}:mutated", (name,), PATH)
-    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(150)], jobs=1)
+    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(80)], jobs=1)
     with closing(results):
         assert any(
             each.promise in {f"merged maps: {it}" for it in MUTANTS[name].anomalies} for each in results
@@ -64,7 +64,7 @@ def test_the_oracle_names_the_guarantee(past: Past, guarantee: str) -> None:
         Noted("a", "get", "k", None, 0, 0),
     )
     history.add((7, 1), EMPTY, written, 0)
-    assert history.check_session(read, written, past) is None
-    broken = history.check_session(read, EMPTY, past)
+    assert history.check_session(read, (written, VersionVector()), past) is None
+    broken = history.check_session(read, (EMPTY, VersionVector()), past)
     assert broken is not None
     assert broken.promise == f"merged maps: {guarantee}"

@@ -6,8 +6,19 @@ Universes are short, so this program shrinks Coterie's limits. Never import it i
 """
 
 import random
+from contextlib import suppress
 
-from coterie import AddWinsSet, App, Counter, Record, Register, RemoveWinsSet, deadline
+from coterie import (
+    AddWinsSet,
+    App,
+    CoterieError,
+    Counter,
+    MergedMap,
+    Record,
+    Register,
+    RemoveWinsSet,
+    deadline,
+)
 from coterie.replication import block, frontier, journal, log, maps, roster, storage, sync
 
 app = App("wanderers")
@@ -48,15 +59,20 @@ def change(item: Item) -> None:
     random.choice(changes)(random.randint(1, 2))
 
 
-async def act() -> None:
-    for mapping in (random.choice((posts, replies)), random.choice((everywhere, partitioned))):
-        key, quorum, dice = random.choice("aab"), random.choice((1, 1, 1, 2)), random.random()
+async def use(mapping: MergedMap[Item], quorum: int) -> None:
+    key, dice = random.choice("aab"), random.random()
+    with suppress(CoterieError), deadline(0.15):
         if dice < 0.45:
             await mapping.get(key, read=quorum)
         elif dice < 0.9:
             await mapping.update(key, change, write=quorum)
         else:
             await mapping.delete(key, write=quorum)
+
+
+async def act() -> None:
+    await use(random.choice((posts, replies)), random.choice((1, 1, 1, 1, 2)))
+    await use(random.choice((everywhere, partitioned)), random.choice((1, 2, 2)))
 
 
 @app.service
@@ -73,8 +89,8 @@ class Forum:
 forum = app.client(Forum)
 
 
-@app.workload(clients=2, pause_s=0.4)
+@app.workload(clients=2, pause_s=0.25)
 async def wanderer() -> None:
-    async with app.session(wait_s=0.3, stale=random.random() < 0.1):
-        with deadline(0.8):
+    async with app.session(wait_s=0.1, stale=random.random() < 0.1):
+        with deadline(0.4):
             await (act() if random.random() < 0.2 else forum.act())

@@ -1,8 +1,8 @@
 """The oracle of eventual and causal maps. It works on entries, so it serves every type. No I/O.
 
 A state *reflects* a write if it holds nothing that the write has replaced, and all that the write has added,
-unless another write has replaced that. The oracle tracks each session's causal past by itself. It never looks
-at version vectors or tokens.
+unless a write that the replica claims to have has replaced that. The oracle tracks each session's causal past
+by itself, and never looks at tokens.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 from ....crdt import Dot, Entries
+from ....replication.local import State
 from ...history.checkers.causal import GUARANTEES
 from .broken import Broken
 from .evidence import Noted
@@ -64,14 +65,14 @@ class KeyHistory:
 
     def __init__(self) -> None:
         self.writes: dict[Dot, Write] = {}
-        self._replacers: defaultdict[_EntryId, list[Write]] = defaultdict(list)
+        self._replacers: defaultdict[_EntryId, list[Dot]] = defaultdict(list)
 
     def add(self, dot: Dot, before: Entries, after: Entries, number: int) -> None:
         """Note the universe's write with this `number`, by what it did on its own replica."""
         old, new = _ids(before), _ids(after)
         write = self.writes[dot] = Write(1 << number, new - old, old - new)
         for entry in write.replaced:
-            self._replacers[entry].append(write)
+            self._replacers[entry].append(dot)
 
     def stored_as(self, dot: Dot) -> Write | None:
         """Return the write drafted with `dot`. A replica may give a caller's write a later number."""
@@ -85,15 +86,13 @@ class KeyHistory:
                 past = past.after_reading(write)
         return past
 
-    def check(
-        self, read: Noted, entries: Entries, writes: Iterable[Write], promise: str = ""
-    ) -> Broken | None:
-        """Return how `entries` fail to reflect one of `writes`, if they do."""
-        held = _ids(entries)
+    def check(self, read: Noted, state: State, writes: Iterable[Write], promise: str = "") -> Broken | None:
+        """Return how `state` fails to reflect one of `writes`, if it does."""
+        held, covers = _ids(state[0]), state[1].covers
         for write in writes:
             if not write.replaced.isdisjoint(held):
                 anomaly, problem = "resurrected", "still holds what was deleted or replaced by"
-            elif any(each not in self._replacers for each in write.added - held):
+            elif not all(any(map(covers, self._replacers[each])) for each in write.added - held):
                 anomaly, problem = "lost", "lacks"
             else:
                 continue
@@ -108,13 +107,13 @@ class KeyHistory:
             )
         return None
 
-    def check_session(self, read: Noted, entries: Entries, past: Past) -> Broken | None:
+    def check_session(self, read: Noted, state: State, past: Past) -> Broken | None:
         """Return the session guarantee that a read breaks, if there is one."""
         checked = 0
         for guarantee, bits in zip(GUARANTEES, past, strict=True):
             if new := bits & ~checked:
                 writes = (each for each in self.writes.values() if each.bit & new)
-                if broken := self.check(read, entries, writes, guarantee):
+                if broken := self.check(read, state, writes, guarantee):
                     return broken
             checked |= bits
         return None

@@ -130,7 +130,7 @@ class ReplicaLedger(Observer):
                     entries, read = block.storage.log(log).get(key), self.book.begin(host, "read", key)
                     self.book.ok(read, f"{_text(entries)} from {[entry[1:3] for entry in entries]}")
                     reads.append(read.interval())
-                    if broken := history.check(read, entries, acknowledged):
+                    if broken := history.check(read, (entries, block.storage.log(log).seen), acknowledged):
                         yield broken
             if (verdict := MODELS["convergence"].decide(reads)).anomaly:
                 yield Broken("merged maps: diverged", verdict.sentence, verdict.witness)
@@ -172,10 +172,10 @@ class _RecordedAccess:
             entries, seen = await self._inner.read(mapping, key, quorum)
         ledger.book.ok(noted, _text(entries))
         if overlapping and owners == ledger.owners(log, self._block):
-            ledger.judged("quorum reads", history.check(noted, entries, overlapping, "quorum"))
+            ledger.judged("quorum reads", history.check(noted, (entries, seen), overlapping, "quorum"))
         if mapping.consistency == "causal":
             if any(past) and not CURRENT.get().session.stale:
-                ledger.judged("operations in sessions", history.check_session(noted, entries, past))
+                ledger.judged("operations in sessions", history.check_session(noted, (entries, seen), past))
             ledger.past(history.shown_by(entries, past))
         return entries, seen
 
@@ -199,7 +199,7 @@ class _RecordedAccess:
                 "merged maps: lost", f"no replica stored an update of {key!r}", (noted.interval(),)
             )
         if mapping.consistency == "causal":
-            ledger.judged("operations in sessions", history.check_session(noted, before, past))
+            ledger.judged("operations in sessions", history.check_session(noted, (before, seen), past))
             past = history.shown_by(before, past)
             ledger.past(past.join(Past(write.bit if write else 0)))
         if write:
