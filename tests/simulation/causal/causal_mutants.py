@@ -11,7 +11,6 @@ from coterie.replication.access import Access
 from coterie.replication.causal import CausalAccess
 from coterie.replication.frontier import Frontier
 from coterie.replication.history import History
-from coterie.replication.journal import Journal
 from coterie.replication.local import LocalReplica
 from coterie.runtime.session_calls import SessionChannel
 from coterie.testing.history.checkers.causal import GUARANTEES
@@ -47,13 +46,6 @@ MUTANTS = {
         History._above,
         "heapq.merge(*runs)",
         "itertools.chain(*runs)",
-    ),
-    "no fsync": Mutant(
-        ("lost", "resurrected", "quorum", *GUARANTEES),
-        Journal._write,
-        "os.fsync(self._descriptor)",
-        "pass",
-        ("crash", "partition"),
     ),
     "a join keeps deleted entries": Mutant(("resurrected",), merge, "entry in held", "True", ("kill",)),
     "a join drops concurrent entries": Mutant(

@@ -1,6 +1,6 @@
 """Sessions that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
 
-    coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 6s --intensity 12
+    coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 4s --intensity 20
 
 Universes are short, so this program shrinks Coterie's limits. Never import it into a process of the tests.
 """
