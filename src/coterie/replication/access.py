@@ -57,6 +57,8 @@ class Access:
         await self._block.refresh()
         attempts, problems = self._attempts(name), list[Unavailable]()
         answers: dict[Source, State] = {}
+        owners = self._roster.owners(name)
+        votes: set[Source] = set()  # A former owner may add data, but no write quorum has counted it.
 
         async def ask_one() -> None:
             for source, strict in attempts:
@@ -66,23 +68,23 @@ class Access:
                     except Unavailable as error:
                         problems.append(error)
                     else:
-                        return
+                        if quorum == 1 or source.name in owners:
+                            votes.add(source)
+                            return
 
         if quorum == 1:
             await ask_one()
         else:  # One more than needed, so that a silent replica causes no delay.
             tasks = [asyncio.create_task(ask_one()) for _ in range(quorum + 1)]
             try:
-                while len(answers) < quorum and (running := [each for each in tasks if not each.done()]):
+                while len(votes) < quorum and (running := [each for each in tasks if not each.done()]):
                     for task in (await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED))[0]:
                         task.result()
             finally:
                 await cancel_and_wait(tasks)
-        if len(answers) < quorum:
+        if len(votes) < quorum:
             self._block.counters.quorum_failures += quorum > 1
-            raise _too_few(
-                f"{len(answers)} of the {quorum} replicas needed to read {key!r} answered", problems
-            )
+            raise _too_few(f"{len(votes)} of the {quorum} replicas needed to read {key!r} answered", problems)
         (entries, seen), *others = answers.values()
         for theirs, they_saw in others:
             entries, seen = merge(entries, seen, theirs, they_saw), seen.copy()

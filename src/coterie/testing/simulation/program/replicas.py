@@ -23,6 +23,7 @@ from ...history.operations import show
 from .broken import Broken
 from .evidence import Noted
 from .merged import KeyHistory, Past
+from .notebook import Notebook
 from .recording import SERVED
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class ReplicaLedger(Observer):
         self.checks: Counter[str] = Counter()
         """How often each promise was checked."""
         self.keys: defaultdict[str, KeyHistory] = defaultdict(KeyHistory)
-        self.book = stage.notebook
+        self.book: Notebook = stage.notebook
         self._stage = stage
         self._nodes: dict[str, ReplicationBlock] = {}
         self._pasts: dict[int, tuple[object, Past]] = {}
