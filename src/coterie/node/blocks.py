@@ -22,7 +22,7 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         return app is None or feature in app.features
 
     if uses("sessions"):
-        from ..runtime.sessions import SessionBlock
+        from ..runtime.session_block import SessionBlock
 
         yield SessionBlock
     yield from (MembershipBlock, DetectionBlock)

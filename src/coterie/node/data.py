@@ -28,7 +28,7 @@ from ..runtime.store_urls import main_url
 from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import has_splits, open_engine, open_engines
-from .moved import Ends, Move, move_key, read_move, serve_moved, write_move
+from .moved import Ends, Move, read_move, serve_moved, stays_behind, write_move
 from .moved_log import MovedLog, copied, original
 from .splits import open_flattened
 
@@ -116,8 +116,7 @@ class EngineData:
             page = await self.store.scan(f"{self.app}/", after=after, limit=limit)
             for entry in page.entries:
                 kept_s = self._kept_s(entry) if entry.lease else 0
-                membership = entry.key.startswith(f"{self.app}/causal-replica/")
-                if (kept_s or not entry.lease) and entry.key != move_key(self.app) and not membership:
+                if (kept_s or not entry.lease) and not stays_behind(self.app, entry.key):
                     yield Item(entry.key, entry.value, kept_s)
             if page.entries:
                 after = page.entries[-1].key

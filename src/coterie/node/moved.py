@@ -12,7 +12,7 @@ from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..ports.store import Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 from ..runtime.versions import rebased
 
-__all__ = ["Ends", "Move", "MovedStore", "move_key", "read_move", "serve_moved", "write_move"]
+__all__ = ["Ends", "Move", "MovedStore", "move_key", "read_move", "serve_moved", "stays_behind", "write_move"]
 
 
 Ends: TypeAlias = dict[str, list[tuple[int, int]]]
@@ -31,6 +31,11 @@ class Move(msgspec.Struct, frozen=True, array_like=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(Move, "an import")
+
+
+def stays_behind(app: str, key: str) -> bool:
+    """Return whether an entry describes this engine or its nodes, so that an export leaves it out."""
+    return key == move_key(app) or key.startswith(f"{app}/causal-replica/")
 
 
 def move_key(app: str) -> str:

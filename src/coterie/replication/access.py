@@ -85,6 +85,9 @@ class Access:
         if len(votes) < quorum:
             self._block.counters.quorum_failures += quorum > 1
             raise _too_few(f"{len(votes)} of the {quorum} replicas needed to read {key!r} answered", problems)
+        return await self._merge(name, answers)
+
+    async def _merge(self, name: str, answers: dict[Source, State]) -> State:
         (entries, seen), *others = answers.values()
         for theirs, they_saw in others:
             entries, seen = merge(entries, seen, theirs, they_saw), seen.copy()

@@ -7,31 +7,29 @@ consistent replicated data, 1994). Decision 46 has the reasons for the formats.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import hmac
 import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
 
-from ..background import Background
 from ..context import current, enter, leave
-from ..errors import Conflict, InvalidArgument
-from ..ports.store import ABSENT, Check, Commit, Put
-from .block import Block
+from ..errors import InvalidArgument
 
-if TYPE_CHECKING:
-    from .runtime import Runtime
-
-__all__ = ["MAX_TOKEN", "Dependency", "Session", "SessionBlock", "open_session"]
+__all__ = ["MAX_TOKEN", "Dependency", "Session", "open_session"]
 
 MAX_TOKEN = 3800
 """The most characters that a token may have. Browsers drop larger cookies."""
-_KEY_WAIT_S = 1.0
 _decode = msgspec.msgpack.Decoder(dict[int, Annotated[int, msgspec.Meta(ge=1)]]).decode
+
+
+class Signer(Protocol):
+    """Holds the key that signs tokens."""
+
+    key: bytes
 
 
 class Dependency(NamedTuple):
@@ -48,9 +46,7 @@ class Session:
 
     __slots__ = ("_signer", "dependencies", "stale", "wait_s")
 
-    def __init__(
-        self, signer: SessionBlock | None = None, wait_s: float = 1.0, *, stale: bool = False
-    ) -> None:
+    def __init__(self, signer: Signer | None = None, wait_s: float = 1.0, *, stale: bool = False) -> None:
         self.wait_s: float = wait_s
         """How many seconds an operation waits for a replica that is behind."""
         self.stale: bool = stale
@@ -134,42 +130,3 @@ async def open_session(seen: str | None, wait_s: float, *, stale: bool) -> Async
         yield session
     finally:
         leave(inner, token)
-
-
-class SessionBlock(Block):
-    """Starts the sessions of a node, and keeps the key that signs their tokens.
-
-    Other blocks find it as `bindings["sessions"]`, so that apps without sessions never import it.
-    """
-
-    name = "sessions"
-
-    def __init__(self, runtime: Runtime) -> None:
-        super().__init__(runtime)
-        self.key: bytes = b""
-        """Empty until the Store has answered. Tokens work without it, but count as unverified."""
-        self._background = Background(runtime.ports.entropy.random)
-        runtime.bindings["sessions"] = self
-        runtime.call.session = self.start()
-
-    def start(self, *saved: str) -> Session:
-        """Return a new session that depends on the `saved` contexts."""
-        session = Session(self)
-        for each in filter(None, set(saved)):
-            session.load(each)
-        return session
-
-    async def open(self) -> None:
-        await asyncio.wait([self._background.run("reading the session key", self._load)], timeout=_KEY_WAIT_S)
-
-    async def _load(self) -> None:
-        ports, place = self.runtime.ports, f"{self.runtime.app.name}/session-key"
-        while (entry := await ports.store.get(place)) is None:
-            with suppress(Conflict):
-                await ports.store.commit(
-                    Commit((Put(place, ports.entropy.secret(32)),), (), (Check(place, ABSENT),))
-                )
-        self.key = entry.value
-
-    async def close(self) -> None:
-        await self._background.stop()

@@ -58,6 +58,22 @@ async def test_a_node_keeps_writes_for_unreachable_owners_and_hands_them_off(sit
 
 
 @simulated
+async def test_a_former_owner_does_not_count_towards_a_quorum(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await site.start("ab", spread)
+    await site.on("a", like(*KEYS, write=2))
+    monkeypatch.setattr(Synchronizer, "handed_off", lambda *_: False)  # Former owners keep their copies.
+    await site.start("c", spread)
+    await asyncio.sleep(5)
+    key = next(key for key in KEYS if holders(site, key) == "abc")
+    site.world.partition("c")
+    await site.on("c", like(key))
+    with pytest.raises(Unavailable, match="1 of the 2 replicas"):
+        await site.on("a", likes.get(key, read=2))
+
+
+@simulated
 async def test_lost_disks_and_lost_nodes_are_rebuilt(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(block, "REPLACE_AFTER_S", 5)
     await site.start("abc", spread)

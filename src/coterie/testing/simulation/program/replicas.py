@@ -184,6 +184,7 @@ class _RecordedAccess:
         ledger, log = self._ledger, mapping.log_name(key)
         past, history, owners = ledger.past(), ledger.keys[key], ledger.owners(log, self._block)
         drafts: list[tuple[Entries, Delta | None]] = []
+        hints = self._block.counters.hinted_writes
 
         def drafted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             delta, after = mutate(before, dot)
@@ -206,7 +207,9 @@ class _RecordedAccess:
         if write:
             ledger.checks["acknowledged writes"] += 1
             write.acknowledged, write.past, write.quorum = noted, past, quorum
-            write.owners = owners if owners == ledger.owners(log, self._block) else ()
+            # A hinted write is on no owner yet, so no read quorum has to see it.
+            if owners == ledger.owners(log, self._block) and hints == self._block.counters.hinted_writes:
+                write.owners = owners
         return entries, seen
 
 
