@@ -19,6 +19,42 @@ from ..errors import CoterieError, Outcome, ProtocolError, TooLarge
 from ..replication.uploads import Patch
 from ..telemetry import Family, counters, gauge
 
+__all__ = [
+    "BATCH_BYTES",
+    "CHANGED",
+    "ENTRY_BYTES",
+    "FIRST_WRITER",
+    "HEARTBEAT_S",
+    "MAX_FOLLOWED",
+    "MAX_RANGES",
+    "MAX_REPLY_BYTES",
+    "MAX_REQUEST_BYTES",
+    "MAX_SPANS",
+    "SILENCE_S",
+    "Changes",
+    "Compare",
+    "Exchange",
+    "Failure",
+    "Fetch",
+    "Fetched",
+    "Hello",
+    "Horizon",
+    "Link",
+    "Park",
+    "Ping",
+    "Range",
+    "Read",
+    "Request",
+    "Resume",
+    "Scan",
+    "Subscribed",
+    "Traffic",
+    "Welcome",
+    "Write",
+    "decode",
+    "encode",
+]
+
 FIRST_WRITER = 2**62
 """Edges draw their writer ids from here upwards, and nodes below. So an edge cannot write as a node."""
 MAX_REQUEST_BYTES = 4 * 1024 * 1024

@@ -70,9 +70,17 @@ def test_the_sample_program_is_right() -> None:
     assert isinstance(names["config"], NodeConfig)
 
 
+EDGE = ("edge", "sync", "sync_every_s")
+
+
 # These settings exclude each other.
 @pytest.mark.parametrize(
-    "without", [("wire",), ("certificates", "ca", "tls", "tls_members", "tls_peers", "tunnel")]
+    "without",
+    [
+        ("wire", *EDGE),
+        ("engine", "store", "log", "wire", "tunnel", "edge_maps"),
+        ("certificates", "ca", "tls", "tls_members", "tls_peers", "tunnel", *EDGE),
+    ],
 )
 def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
     values = {
@@ -85,6 +93,8 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
         "tracing": "off", "trace_sample": 0.5, "trace_slow_s": 2.0, "trace_incoming_per_s": 5.0,
         "log_level": "info",
         "log_format": "json",
+        "edge_maps": "m", "edge": "wss://c", "sync": "m=a/", "sync_every_s": 60.0, "edge_token": "t",
+        "edge_ca": "ca.pem", "edge_certificate": "edge.pem",
     }  # fmt: skip
     assert set(values) == set(OPTIONS)
     values = {name: value for name, value in values.items() if name not in without}
