@@ -13,6 +13,7 @@ import msgspec
 
 from ..crdt import EMPTY, Entries, VersionVector, conflicts, is_absent, render
 from ..errors import CoterieError, InvalidArgument, NotFound, Outcome, Unavailable
+from ..ports.store import validate_prefix
 from ..replication.block import ReplicationBlock
 from ..replication.inspection import ReplicaReport, missing
 from ..replication.maps import MergedMap
@@ -312,6 +313,7 @@ async def compare_replicas(
         raise InvalidArgument(
             f"{name} is a strong map, so all nodes read the same", hint="use `coterie map scan`"
         )
+    validate_prefix(key + prefix + after)
     with for_tenant(tenant):
         base = f"{name}/{tenant_prefix(mapping) if mapping.per_tenant else ''}"
     block, keys, last = _block(runtime), list[ComparedKey](), after and base + after

@@ -33,7 +33,7 @@ from .options import (
 )
 from .output import echo, json_line, print_json, print_table, visible
 
-__all__ = ["command", "watch"]
+__all__ = ["command"]
 
 
 @click.group("map", cls=Group)

@@ -36,7 +36,7 @@ from ..replication.directories import replicas_directory
 from ..replication.maps import MergedMap
 from ..runtime import Runtime
 from .edges import show_edges
-from .maps import watch
+from .maps import command as entries
 from .options import (
     Command,
     ListGroup,
@@ -66,11 +66,12 @@ Cell = tuple[str, str] | str
 def command() -> None:
     """Show the maps of an app, and how far their replicas agree.
 
-    `coterie map` reads and writes entries.
+    The commands that read and write entries are those of `coterie map`.
     """
 
 
-command.add_command(watch)
+for _name in ("get", "put", "delete", "scan", "watch"):
+    command.add_command(entries.commands[_name])
 
 
 @command.command("list", cls=Command, epilog=epilog(*_EXAMPLES))
