@@ -99,9 +99,11 @@ class ReplicaLedger(Observer):
             self.past(request.past, operation.call)
 
     def owners(self, log: str, block: ReplicationBlock) -> tuple[str, ...]:
-        """Return the replicas of a log, or nothing unless `block` and all nodes agree on them."""
+        """Return the replicas of a log, or nothing while nodes disagree on them or hand changes off."""
         first, *others = {each.roster.owners(log) for each in (block, *self._nodes.values())}
-        return () if others else first
+        rest = (each.storage for host, each in self._nodes.items() if host not in first and each.storage)
+        handing_off = any(log in each.logs and each.logs[log].seen for each in rest)
+        return () if others or handing_off else first
 
     def judged(self, promise: str, broken: Broken | None) -> None:
         """Count a check, and keep the first broken promise."""
@@ -184,7 +186,6 @@ class _RecordedAccess:
         ledger, log = self._ledger, mapping.log_name(key)
         past, history, owners = ledger.past(), ledger.keys[key], ledger.owners(log, self._block)
         drafts: list[tuple[Entries, Delta | None]] = []
-        hints = self._block.counters.hinted_writes
 
         def drafted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             delta, after = mutate(before, dot)
@@ -207,9 +208,7 @@ class _RecordedAccess:
         if write:
             ledger.checks["acknowledged writes"] += 1
             write.acknowledged, write.past, write.quorum = noted, past, quorum
-            # A hinted write is on no owner yet, so no read quorum has to see it.
-            if owners == ledger.owners(log, self._block) and hints == self._block.counters.hinted_writes:
-                write.owners = owners
+            write.owners = owners if owners == ledger.owners(log, self._block) else ()
         return entries, seen
 
 
