@@ -5,7 +5,7 @@ Convergence is the time from the start of an update until both other nodes have 
 alone would need log2(n) + ln(n) rounds for n nodes (Pittel, 1987).
 
 The last part loads a million keys, or `REPLICATION_KEYS`, and runs once. The raw limit there is to insert
-the same rows into SQLite, and to read them into a dict.
+the same rows into one SQLite file, sorted and in one transaction, and to read them into a dict.
 """
 
 from __future__ import annotations
@@ -234,10 +234,9 @@ def many_keys(nodes: list[Node], count: int) -> Iterator[Row]:
         return [Sample(time.perf_counter() - began)]
 
     def insert() -> None:
-        for at in range(0, count, 500):
-            sql.execute("BEGIN")
-            sql.executemany(UPSERT, ((key_of(n), value().encode(), 1) for n in range(at, at + 500)))
-            sql.execute("COMMIT")
+        sql.execute("BEGIN")
+        sql.executemany(UPSERT, ((key, value().encode(), 1) for key in sorted(map(key_of, range(count)))))
+        sql.execute("COMMIT")
 
     with closing(connect_raw(Path(first.folder, "raw.db"))) as sql:
         inserted, selected = seconds(insert), seconds(lambda: dict(sql.execute("SELECT key, value FROM kv")))

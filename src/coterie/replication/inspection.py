@@ -121,7 +121,13 @@ class Inspector:
             for name, peer in self._sync.peers.items()
         }
         census = self._census if with_census else None
-        return ReplicaReport(self._logs(), peers, journal.size, journal.problem, census)
+        return ReplicaReport(self._logs(), peers, self._disk_bytes(), journal.problem, census)
+
+    def _disk_bytes(self) -> int:
+        try:
+            return sum(file.stat().st_size for file in self._storage.directory.iterdir())
+        except OSError:  # A checkpoint has just deleted a file.
+            return self._storage.journal.size
 
     def _logs(self) -> dict[str, LogReport]:
         reports = {}
@@ -216,7 +222,7 @@ class Inspector:
         yield gauge("coterie_replication_unreachable_peers", text, len(self._unreachable()))
         history = sum(log.history.size for log in storage.logs.values())
         yield gauge("coterie_replication_history_bytes", "Memory for changes that a peer lacks.", history)
-        yield gauge("coterie_replication_disk_bytes", "The size of the replica.", storage.journal.size)
+        yield gauge("coterie_replication_disk_bytes", "The size of the replica.", self._disk_bytes())
         text = "1 while the replica cannot write its files."
         yield gauge("coterie_replication_disk_failing", text, int(bool(storage.journal.problem)))
         traffic: dict[tuple[str, ...], float] = {
