@@ -48,7 +48,14 @@ async def with_splits(app: Declarations, config: NodeConfig, ports: Ports, stack
                     hint=f"keep it in that split, and name its databases with --store {homes[name]}=URL,URL",
                 )
     splits = await _open(
-        app.name, config, stored | declared, ports.store, checked, entropy=ports.entropy, stack=stack
+        app.name,
+        config,
+        stored | declared,
+        ports.store,
+        checked,
+        clock=ports.clock,
+        entropy=ports.entropy,
+        stack=stack,
     )
     return replace(ports, store=Router(app.name, ports.store, splits))
 
@@ -57,7 +64,9 @@ async def open_flattened(app: str, config: NodeConfig, main: Store, stack: Async
     """Return all data of an app as one Store, whatever its program declares."""
     clock, entropy = SystemClock(), SystemEntropy()
     stored, connect = await _stored(app, main), _connector(stack, clock, entropy, {})
-    return Flattened(app, main, await _open(app, config, stored, main, connect, entropy=entropy, stack=stack))
+    return Flattened(
+        app, main, await _open(app, config, stored, main, connect, clock=clock, entropy=entropy, stack=stack)
+    )
 
 
 async def _stored(app: str, main: Store) -> dict[str, Sharding]:
@@ -114,13 +123,14 @@ async def _open(
     main: Store,
     connect: _Connect,
     *,
+    clock: Clock,
     entropy: Entropy,
     stack: AsyncExitStack,
 ) -> dict[str, Partitions]:
     splits = {}
     for name, sharding in shardings.items():
         urls = config.split_urls.get(name, ())
-        routing = Routing(app, name, sharding, main, urls=urls, connect=connect, entropy=entropy)
+        routing = Routing(app, name, sharding, main, urls=urls, connect=connect, clock=clock, entropy=entropy)
         splits[name] = Partitions(routing)
         stack.push_async_callback(splits[name].close)
         await routing.open()

@@ -60,11 +60,12 @@ class StateBlock(Block):
         self._coordinator = runtime.bindings[GlobalTransactions] = Coordinator(runtime, found)
         operations, entropy = runtime.operations, runtime.ports.entropy
         prefix = f"{runtime.app.name}/map/"
-        store: Store = runtime.ports.store
-        router = runtime.bindings.get(Split)
+        self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
+        store: Store = self._catalog.layout
+        if router := runtime.bindings.get(Split):
+            router.report_routes(self._catalog.layout)
         if operations.tracer or operations.observed("read") or operations.observed("commit"):
             store = ObservedStore(store, prefix, operations)
-        self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
         for name, declared in runtime.app.declared(StrongMap).items():
             own = f"{prefix}{name}/"
             shard_key = router.shard_key if router and router.split_of(own) else None

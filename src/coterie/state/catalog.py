@@ -22,6 +22,7 @@ from ..ports.store import Check, Commit, Put, Store
 from ..runtime import Attempts, Runtime
 from ..runtime.reading import read_all
 from .fencing import unapplied
+from .layout import Layout
 
 if TYPE_CHECKING:
     from .expiry import Expiry
@@ -40,7 +41,10 @@ class Catalog:
 
     def __init__(self, runtime: Runtime, maps: Iterable[StrongMap[Any]]) -> None:
         self.runtime: Runtime = runtime
-        self.store: Store = runtime.ports.store
+        self.layout: Layout = Layout(
+            runtime.app.name, runtime.ports.store, runtime.ports.clock, runtime.ports.entropy
+        )
+        self.store: Store = self.layout
         self.prefix: str = f"{runtime.app.name}/index/"
         """The state of each index is stored below this, under `map/id`."""
         self.maps: dict[str, StrongMap[Any]] = {each.name: each for each in maps}
@@ -156,5 +160,6 @@ class Catalog:
     async def close(self) -> None:
         """Stop all tasks."""
         self._closed = True
+        await self.layout.close()
         await self._background.stop()
         await cancel_and_wait(tuple(self._shared.values()))

@@ -8,15 +8,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from split_scenarios import MUTANTS
+import split_scenarios
+import stale_scenarios
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow("src/coterie/state")
 
+MUTANTS = split_scenarios.MUTANTS | stale_scenarios.MUTANTS
+STALE = ("split", "join")
+
 
 def universes(name: str, count: int, mutant: str = "") -> Any:
-    path = Path(__file__).with_name("split_scenarios.py")
+    path = Path(__file__).with_name("stale_scenarios.py" if name in STALE else "split_scenarios.py")
     target = Target(f"{path}:scenario", (name, mutant), tuple(sys.path))
     return closing(explore_pinned(target, [Request(seed=seed) for seed in range(1, count + 1)], jobs=1))
 
@@ -40,6 +44,13 @@ def test_a_process_may_stop_at_every_commit(name: str) -> None:
     with universes(name, 100) as results:
         last = next(result for result in results if result.seed > value(result))
     assert last.value >= (20 if "mover" in name else 3)
+
+
+@pytest.mark.parametrize("name", STALE)
+def test_a_process_that_predates_a_split_loses_nothing(name: str, pytestconfig: pytest.Config) -> None:
+    with universes(name, pytestconfig.getoption("--universes") or 10) as results:
+        for result in results:
+            value(result)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)

@@ -177,4 +177,5 @@ class SplitBlock(Block):
 
         while True:
             await asyncio.sleep(2 * ABANDONED_S)
+            await split.routing.undo_abandoned_joins()
             await together(map(sweep, sorted(set(split.routing.table.owners) - {MAIN})))

@@ -1,6 +1,7 @@
 """`Mover`: moves partitions between databases while programs use them.
 
-1. It records the move in the routing table.
+1. It records the move in the routing table. Before the first move, it fences off processes that do not know
+   the split: see `layout`.
 2. It marks the partitions `copying`, so that writers note the keys they change, and copies all entries.
 3. A few partitions at a time, it copies the noted keys, marks the partitions `frozen`, and copies the last
    noted keys. Then it changes the routing table, and opens the partitions in the target.
@@ -105,11 +106,13 @@ class Mover:
     async def _transfer(self, move: Move) -> None:
         source, target = await self._claim(move.source), await self._claim(move.target)
         await self._check_nodes()
+        routing = self._routing
+        if not any(place.epoch for place in routing.table.placements):
+            await routing.layout.announce(routing.tags(routing.sharding))
         await self._record(move)
-        if move.target not in {MAIN, *(owners := self._routing.table.owners)}:
-            await self._tidy(
-                range(len(owners)), move.target
-            )  # A move that was given up may have left copies.
+        if move.target not in (owners := routing.table.owners):
+            # A move that was given up may have left copies there.
+            await self._tidy(range(len(owners)), move.target)
         await self._mark(move.source, move.partitions, lambda seen: replace(seen.guard, state="copying"))
         await self._mark(move.target, move.partitions, lambda seen: Guard("incoming", seen.place.epoch))
         floor, copied = await target.commit(Commit()), 0

@@ -196,7 +196,7 @@ class Partitions:
         while True:
             seen = await self._writable(partition, waiting)
             if rest is None or seen.place.database == MAIN:
-                commit = self._noted(seen, _joined(_translated(own, seen.place), rest))
+                commit = _joined(self._noted(seen, _translated(own, seen.place)), rest)
                 revision = await self._guarded(seen, commit)
             else:
                 waiting.check()
@@ -216,11 +216,9 @@ class Partitions:
 
     def _noted(self, seen: Seen, commit: Commit) -> Commit:
         """Add a note for the mover, if it is copying the partition."""
-        if seen.guard.state != "copying":
+        if seen.guard.state != "copying" or not (keys := written(commit)):
             return commit
-        keys, maps = self.routing.keys, self.routing.sharding.maps
-        own = [key for key in written(commit) if key.startswith(keys.maps) and key.split("/", 3)[2] in maps]
-        return replace(commit, puts=(*commit.puts, keys.changed(seen.partition, own))) if own else commit
+        return replace(commit, puts=(*commit.puts, self.routing.keys.changed(seen.partition, keys)))
 
     async def _guarded(self, seen: Seen, commit: Commit) -> int | None:
         """Commit and return the version that programs see; None if the guard has changed."""

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from ...errors import SplitApart, Unsupported
 from ...ports.store import Commit, Entry, Page, Store, StoreGuarantees, Watch, validate_commit, validate_scan
+from ..layout import SPLIT, Layout, layout_key, read_tags
 from ..split import apart
 from .partitions import OWN_KEYS, Partitions
 from .reading import SplitWatch, filtered, merged, scan, together
-from .records import written
+from .records import encode, written
 
 __all__ = ["Flattened", "Router"]
 
@@ -35,6 +36,18 @@ class Router:
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = main.grant
         self.renew: Callable[[int], Coroutine[Any, Any, None]] = main.renew
         self.revoke: Callable[[int], Coroutine[Any, Any, None]] = main.revoke
+
+    def report_routes(self, layout: Layout) -> None:
+        """Tell `layout` which maps this process treats as split, now and after each change."""
+        routings = [split.routing for split in self.splits.values()]
+
+        def report() -> None:
+            tags = (pair for each in routings for pair in each.tags(each.sharding).items())
+            layout.routes = {f"{self._maps}{name}/": tag for name, tag in tags}
+
+        for routing in routings:
+            routing.on_change = report
+        report()
 
     def split_of(self, key: str) -> Partitions | None:
         """Return the split that has a key, or all keys with this prefix."""
@@ -119,6 +132,13 @@ class Flattened(Router):
         own = (f"{self._app}/split/", f"{self._app}/splits/")
 
         def show(entry: Entry) -> Entry | None:
+            if entry.key == layout_key(self._app):
+                tags = {
+                    name: kept
+                    for name, every in read_tags(entry.value).items()
+                    if (kept := [tag for tag in every if not tag.startswith(SPLIT)])
+                }
+                return replace(entry, value=encode(tags)) if tags else None
             return None if entry.key.startswith(own) or self.split_of(entry.key) else entry
 
         scans = [

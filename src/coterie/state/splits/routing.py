@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from ...background import cancel_and_wait
 from ...errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable
-from ...ports import Entropy, mask_url
+from ...ports import Clock, Entropy, mask_url
 from ...ports.store import ABSENT, Check, Commit, Put, Store
 from ...runtime import Attempts
+from ..layout import SPLIT, Layout
 from .records import MAIN, Keys, Sharding, Table, encode, read_table
 
 __all__ = ["Routing"]
@@ -40,6 +41,7 @@ class Routing:
         *,
         urls: Sequence[str],
         connect: Callable[[str, Sharding], Awaitable[Store]],
+        clock: Clock,
         entropy: Entropy,
     ) -> None:
         self.name: str = name
@@ -52,6 +54,9 @@ class Routing:
         """The configured databases that this process has reached: their URLs without secrets, by id."""
         self.unreached: dict[str, CoterieError] = {url: Unavailable("no answer yet") for url in urls}
         """Why it has not reached the others, by URL."""
+        self.layout: Layout = Layout(app, main, clock, entropy)
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when the process adopts a new routing table."""
         self._declared = sharding
         self._version = ABSENT
         self._stores = {MAIN: main}
@@ -60,9 +65,7 @@ class Routing:
 
     async def open(self) -> None:
         """Compare the program and its URLs with what is stored. A database that is down is no error."""
-        if (await self.refresh()).plan:
-            await self._add_maps()
-        elif self.unreached:
+        if not (await self.refresh()).plan and self.unreached:
             await self.update(lambda table: replace(table, id=table.id or self.entropy.identifier()))
         await self.reach()
         for error in self.unreached.values():
@@ -76,6 +79,7 @@ class Routing:
                 hint=f"list all its databases: --store {self.name}=URL,URL; "
                 "if one was emptied, restore it; to remove one, run `coterie splits drain` first",
             )
+        await self._add_maps()
 
     async def close(self) -> None:
         """Stop connecting."""
@@ -117,17 +121,50 @@ class Routing:
             for name, per_tenant in declared.maps.items():
                 if stored.maps.get(name, per_tenant) != per_tenant:
                     raise InvalidConfiguration(f"per_tenant of the split map {name!r} cannot change")
-            self.sharding = Sharding(stored.until, stored.maps | declared.maps)
+            self.sharding = stored
         self.table, self._version = table, version
+        self.on_change()
+
+    def tags(self, sharding: Sharding) -> dict[str, str]:
+        """Return the layout tag of each map. It covers everything that decides the partition of a key."""
+        return {
+            name: f"{SPLIT}{self.name}:{per_tenant:d}:{sharding.until}"
+            for name, per_tenant in sharding.maps.items()
+        }
 
     async def _add_maps(self) -> None:
-        added = self.sharding.maps.keys() - self.table.sharding.maps.keys()
-        if name := await self.map_with_data(self.main, added):
-            raise InvalidConfiguration(
-                f"the map {name!r} has entries, so it cannot join the split {self.name!r}, which has moved",
-                hint=f"give it a split of its own, or copy it to a new map; or {_RESHARD}",
-            )
-        await self.update(lambda table: replace(table, sharding=self.sharding))
+        """Let declared maps join a split that has moved, if they are empty once old writers are fenced off."""
+        declared = self._declared
+
+        def joined(table: Table) -> Table:
+            return replace(table, sharding=Sharding(declared.until, declared.maps | table.sharding.maps))
+
+        while added := {
+            name: tag for name, tag in self.tags(declared).items() if name not in self.sharding.maps
+        }:
+            unchanged = Check(self.keys.table, self._version)
+            with suppress(Conflict):  # Another process has changed the table or the layout.
+                if not (name := await self.map_with_data(self.main, added)):
+                    announced = await self.layout.announce(added)
+                    if not (name := await self.map_with_data(self.main, added)):
+                        await self.update(joined, announced)
+                        return
+                await self.layout.withdraw(added, unchanged)
+                raise InvalidConfiguration(
+                    f"the map {name!r} has entries, so it can no longer join the split {self.name!r}",
+                    hint=f"give it a split of its own, or copy it to a new map; or {_RESHARD}",
+                )
+            await self.refresh()
+
+    async def undo_abandoned_joins(self) -> None:
+        """Remove the tags that have not led to a join since the last call. They keep a map unusable."""
+        layout, before = self.layout, self.layout.unchanged
+        if await layout.refresh() == before:
+            own, maps = f"{SPLIT}{self.name}:", self.sharding.maps
+            pairs = ((name, tag) for name, tags in layout.tags.items() for tag in tags)
+            if abandoned := {name: tag for name, tag in pairs if tag.startswith(own) and name not in maps}:
+                with suppress(Conflict):
+                    await layout.withdraw(abandoned, Check(self.keys.table, self._version))
 
     async def map_with_data(self, store: Store, names: Iterable[str]) -> str:
         """Return one of these maps that has entries in a database; empty if none has."""
@@ -169,7 +206,7 @@ class Routing:
 
     async def _reach(self, url: str) -> None:
         try:
-            store = await self._connect(url, self.sharding)
+            store = await self._connect(url, self._declared)
             database = await self._identify(store, mask_url(url))
         except CoterieError as error:
             self.unreached[url] = error
