@@ -67,8 +67,8 @@ class Layout:
         self.tags: Tags = {}
         """By map, as this process last read them."""
         self.unchanged: Check = Check(layout_key(app), ABSENT)
-        self.amend: Callable[[Commit], Commit] = lambda commit: commit
-        """Adapts each attempt of a commit to `tags`, or raises. It is not called while there are no tags."""
+        self.amend: Callable[[Commit, Tags], Awaitable[Commit]] | None = None
+        """Adapts each attempt of a commit to the tags, or raises. It is not called while there are none."""
         self.repair: Callable[[Commit], Awaitable[object]] | None = None
         """Called with a commit that may have been applied after the tags changed."""
         self.routes: Mapping[str, str] = {}
@@ -154,7 +154,9 @@ class Layout:
 
     async def _validate(self, key: str, routes: Mapping[str, str]) -> None:
         """Raise unless a read that has just ended went to the right database."""
-        if self._now() >= self._expires_at and not self._is_split((key,), routes):
+        if self._now() >= self._expires_at and not any(
+            key.startswith(prefix) and routes.get(prefix) == tag for prefix, tag in self._splits.items()
+        ):
             await unapplied(self.refresh())
         self._is_split((key,), routes)
 
@@ -173,14 +175,17 @@ class Layout:
 
     async def commit(self, commit: Commit) -> int:
         while True:
-            seen, began = self.unchanged, self._now()
-            sent = self.amend(commit) if self.tags else commit
-            split = self._splits and self._is_split(_keys(sent), self.routes)
+            if self.tags and self._now() >= self._renew_at:
+                await unapplied(self.refresh())  # A tag that was withdrawn must not refuse the commit.
+            seen, expires_at, began, sent = self.unchanged, self._expires_at, self._now(), commit
+            if self.tags and self.amend is not None:
+                sent = await self.amend(commit, self.tags)
             writes = len(sent.puts) + len(sent.deletes)
-            if writes < 2 and began < self._renew_at:
+            is_split = self._splits and self._is_split(_keys(sent), self.routes)
+            if is_split or (writes < 2 and began < self._renew_at):
                 break
-            if split or writes + len(sent.checks) + len(sent.fences) + len(sent.ranges) >= self._room:
-                if began < self._renew_at or await unapplied(self.refresh()) == seen == self.unchanged:
+            if writes + len(sent.checks) + len(sent.fences) + len(sent.ranges) >= self._room:
+                if await unapplied(self.refresh()) == seen:  # The commit has no room for the check.
                     break
                 continue
             try:
@@ -192,7 +197,6 @@ class Layout:
                 if began >= self._renew_at and seen is self.unchanged:
                     self._extend(began)
                 return revision
-        expires_at = self._expires_at
         revision = await self._store.commit(sent)
         if self._now() >= expires_at:
             await self._validate_late(sent, seen)

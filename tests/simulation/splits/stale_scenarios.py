@@ -100,6 +100,8 @@ async def split(world: World, engines: list[StandIn]) -> None:
     for name in random.sample(list(hosts), 4):  # What they send or receive arrives after the move.
         world.link(name, "main", latency_s=(1.5, 1.6))
     await asyncio.sleep(0.1)
+    for name in hosts:
+        world.link(name, "main", latency_s=(0.001, 0.002))
     async with new.opened() as runtime:
         await rebalance_split(runtime, "customers")
         assert await runtime.block(SplitBlock).move(find_split(runtime, "customers"))

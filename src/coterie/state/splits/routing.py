@@ -133,7 +133,7 @@ class Routing:
         }
 
     async def _add_maps(self) -> None:
-        """Let declared maps join a split that has moved, if they are empty once old writers are fenced off."""
+        """Let new maps join a split that has moved, if they are empty once old writers are fenced off."""
         declared = self._declared
 
         def joined(table: Table) -> Table:
