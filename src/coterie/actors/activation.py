@@ -28,7 +28,7 @@ from ..errors import (
 )
 from ..ports.store import ABSENT, Entry, version_of
 from ..ports.wire import Failure
-from ..topics.groups import Replaced
+from ..sharding.groups import Replaced
 from .cycles import Wait, deadlocks
 from .records import Moved, Reply, encode, read_reply
 from .saving import Saver

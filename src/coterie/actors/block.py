@@ -15,8 +15,8 @@ from ..ports.store import Entry
 from ..ports.usage import Usage
 from ..runtime import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
 from ..services import ServiceBlock
+from ..sharding.groups import Groups, Unit
 from ..telemetry import Counter, Family, gauges
-from ..topics.groups import Groups, Unit
 from .client import ActorBinding, Placement
 from .detector import DeadlockDetector
 from .facts import ActiveActor, NodeActors

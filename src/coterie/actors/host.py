@@ -15,7 +15,7 @@ from ..errors import InvalidArgument, Overloaded
 from ..ports import Clock, Store, StoreGuarantees
 from ..runtime import Retention, Runtime
 from ..services import ErrorRegistry
-from ..topics.groups import Ownership
+from ..sharding.groups import Ownership
 from .activation import Activation
 from .records import RETRY_WINDOW_S, Moved, derived_id, partition_of
 from .reminders import Reminders

@@ -18,7 +18,7 @@ import msgspec
 from ..codec import record_decoder
 from ..errors import Outcome, Unavailable
 from ..runtime.names import quoted
-from ..topics.keys import Keys
+from ..sharding.keys import GroupKeys
 
 __all__ = [
     "PARTITIONS",
@@ -98,9 +98,9 @@ def derived_id(*parts: object) -> str:
     return hashlib.blake2b(encode(parts), digest_size=16).hexdigest()
 
 
-def group_keys(app: str) -> Keys:
+def group_keys(app: str) -> GroupKeys:
     """Return the keys of the plans and owners of all actor types."""
-    return Keys(app, "actor")
+    return GroupKeys(app, "actor")
 
 
 class ActorKeys:

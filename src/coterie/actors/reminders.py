@@ -19,7 +19,7 @@ from ..background import backoff_s, wait_at_most
 from ..errors import Conflict, Unavailable
 from ..ports.store import Check, Commit, Entry, Put
 from ..runtime.reading import pages
-from ..topics.groups import Replaced
+from ..sharding.groups import Replaced
 from .records import Moved, Reminder, derived_id, encode, read_reminder
 from .turns import Effects, Turn
 

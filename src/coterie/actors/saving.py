@@ -14,7 +14,7 @@ import msgspec
 
 from ..errors import CoterieError, InvalidArgument, LeaseLost, Outcome, TooLarge
 from ..ports.store import ABSENT, Check, Commit, Put, validate_key
-from ..topics.groups import Replaced
+from ..sharding.groups import Replaced
 from .records import Moved
 from .turns import Turn
 

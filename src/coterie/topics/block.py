@@ -15,12 +15,12 @@ from ..ports import Queue
 from ..ports.store import Entry
 from ..ports.usage import Usage, queues_of
 from ..runtime import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
+from ..sharding.groups import Groups, Ownership, Unit, Worker, read_plan
 from ..telemetry import Counter, Family, Key, Meter, Reading, gauge
 from .consumer import Consumer
 from .delegation import assist
 from .external import ExternalLog
 from .facts import LagMetrics, progress_of
-from .groups import Groups, Ownership, Unit, Worker, read_plan
 from .handling import Handler
 from .keys import INBOX, RELAY, Keys
 from .log_clock import LogClock

@@ -18,8 +18,9 @@ from ..errors import Conflict, Fenced
 from ..ports.log import Stored
 from ..ports.store import Commit, Put
 from ..runtime import Execution, Journal, Owner, Record, Runtime, Step, read_all
+from ..sharding.groups import Ownership
 from .events import encode
-from .groups import Ownership
+from .keys import Keys
 from .outages import OUTAGES, outage_pause_s
 from .positions import start_of
 from .progress import Cursor, Progress, read_cursor
@@ -83,7 +84,7 @@ class Checkpoint:
     """Loads and saves the progress in the partition of `owner`."""
 
     def __init__(self, owner: Ownership, subscription: Subscription[object]) -> None:
-        keys = owner.groups.keys
+        keys = Keys(owner.groups.runtime.app.name)
         self._store = owner.groups.runtime.ports.store
         self.journal: Journal = open_journal(
             owner.groups.runtime, keys.done(subscription.name, owner.partition), owner

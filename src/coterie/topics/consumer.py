@@ -21,11 +21,11 @@ import msgspec
 from ..background import Background
 from ..errors import Conflict, CoterieError, Fenced, Unavailable
 from ..ports.log import Stored
+from ..sharding.groups import Ownership
 from ..telemetry.logs import unexpected
 from .checkpoints import Checkpoint, EventExecution
 from .delegation import delegate
 from .fetching import Fetcher
-from .groups import Ownership
 from .handling import Handler
 from .outages import OUTAGES, outage_pause_s
 from .progress import Lane, Progress

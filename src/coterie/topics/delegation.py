@@ -16,9 +16,9 @@ from ..errors import Fenced, Outcome, Unavailable
 from ..ports.log import Stored
 from ..ports.store import Check, Fence
 from ..runtime import Runtime, ask
+from ..sharding.groups import Ownership
 from ..telemetry.logs import mark_logged, redact, unexpected
 from .checkpoints import Checkpoint, EventExecution, open_journal
-from .groups import Ownership
 from .handling import Handler, Undecodable
 from .keys import Keys
 from .outages import OUTAGES

@@ -15,9 +15,9 @@ from ..errors import CoterieError
 from ..membership import MembershipBlock
 from ..ports.log import Bounds
 from ..runtime import Runtime, read_all
+from ..sharding.groups import Groups, Ownership
 from ..telemetry import Family, gauges
 from .consumer import Consumer
-from .groups import Groups, Ownership
 from .keys import Keys
 from .native import NativeConsumer
 from .progress import Progress

@@ -1,8 +1,6 @@
 """Under which keys the Store keeps what is known of topics.
 
-group/plan/<group>/<topic>              which member is to work on each partition
-group/owner/<group>/<topic>/<partition> the member that does; it ends with the member's lease
-group/suspect/<member>                  a member that may have crashed; it ends with that member's lease
+group/...                               see `sharding.keys`; a unit is `<group>/<topic>`
 cursor/<group>/<topic>/<partition>      the progress of the group
 done/<group>/<topic>/<partition>/...    events beyond that whose handlers have committed
 out/<topic>/<partition>/<time>/<id>     events that a commit has published, on their way to the Log
@@ -16,30 +14,24 @@ writer/<topic>                          the secret that signs the headers of thi
 from __future__ import annotations
 
 from ..runtime.names import quoted
+from ..sharding.keys import MOSTLY_IDLE, GroupKeys
 
 __all__ = ["INBOX", "RELAY", "Keys"]
 
-RELAY = "-"
+RELAY: str = MOSTLY_IDLE
 """The group that looks after the partitions themselves. No other group can have this name."""
 INBOX = "-inbox"
 """The group that takes messages from a queue of another program."""
 
 
-class Keys:
-    """The keys of the topics of an app. Another `block` can use those of groups for its partitions."""
+class Keys(GroupKeys):
+    """The keys of the topics of an app."""
 
-    def __init__(self, app: str, block: str = "topic") -> None:
-        self.all: str = f"{app}/{block}/"
-        self.groups: str = f"{self.all}group/"
-        self.plans: str = f"{self.groups}plan/"
-        self.owners: str = f"{self.groups}owner/"
-        self.suspects: str = f"{self.groups}suspect/"
+    def __init__(self, app: str) -> None:
+        super().__init__(app, "topic")
+        self.all: str = f"{app}/topic/"
         self.cursors: str = f"{self.all}cursor/"
         self.ids: str = f"{self.all}id/"
-
-    def owner(self, unit: str, partition: int) -> str:
-        """Return the key of the owner of a partition. A unit is a group and a topic: `shipping/orders`."""
-        return f"{self.owners}{unit}/{partition:04}"
 
     def cursor(self, unit: str, partition: int) -> str:
         """Return the key of a group's cursor."""

@@ -17,9 +17,10 @@ from ..errors import CoterieError, Unsupported
 from ..ports.external import ExternalTopic, GroupMember, HasGroups
 from ..ports.store import Commit, Put
 from ..runtime import Runtime
+from ..sharding.groups import Groups, Ownership
 from .consumer import Consumer
 from .events import encode
-from .groups import Groups, Ownership
+from .keys import Keys
 from .progress import Cursor, read_cursor
 from .subscription import Subscription
 
@@ -72,7 +73,7 @@ class NativeConsumer:
         self._owner = owner
         self.consumer: Consumer = consumer
         self._ports = owner.groups.runtime.ports
-        self._key = owner.groups.keys.cursor(owner.unit, owner.partition)
+        self._key = Keys(owner.groups.runtime.app.name).cursor(owner.unit, owner.partition)
         self._copied = -1
         """The offset that the broker's group has, or -1."""
         self._adopted = False

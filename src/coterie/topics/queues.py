@@ -25,11 +25,12 @@ from ..ports.store import ABSENT, Check, Commit, Put
 from ..runtime import Retention, Runtime, read_all
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
+from .keys import Keys
 from .outages import OUTAGES, outage_pause_s
 from .publishing import IDS_S, Publisher
 
 if TYPE_CHECKING:
-    from .groups import Ownership
+    from ..sharding.groups import Ownership
     from .subscription import Subscription
     from .topic import Topic
 
@@ -64,7 +65,7 @@ class Inbox:
         self._groups = groups
         self._topic = groups[0].topic
         self._queue: Queue = runtime.bindings[Queue, self._topic]
-        self._keys = owner.groups.keys
+        self._keys = Keys(owner.groups.runtime.app.name)
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
         self._ids = Retention(self._store, IDS_S)

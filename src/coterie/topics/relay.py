@@ -29,7 +29,7 @@ from .outbox import Outbox
 from .positions import find_time
 
 if TYPE_CHECKING:
-    from .groups import Ownership
+    from ..sharding.groups import Ownership
     from .publishing import Publisher
     from .topic import Topic
 
@@ -62,7 +62,7 @@ class Relay:
     def __init__(
         self, owner: Ownership, topic: Topic[Any], publisher: Publisher, log_clock: LogClock
     ) -> None:
-        runtime, keys = owner.groups.runtime, owner.groups.keys
+        runtime, keys = owner.groups.runtime, Keys(owner.groups.runtime.app.name)
         self._topic = topic
         self._publisher = publisher
         self._store = runtime.ports.store

@@ -16,7 +16,7 @@ from .events import encode
 from .progress import Cursor
 
 if TYPE_CHECKING:
-    from .groups import Ownership
+    from ..sharding.groups import Ownership
 
 __all__ = ["forget_lost", "offsets_of"]
 

@@ -17,7 +17,7 @@ from coterie.actors.host import Partition
 from coterie.actors.records import partition_of
 from coterie.actors.saving import Saver
 from coterie.app.compatibility import compare
-from coterie.topics.groups import Ownership
+from coterie.sharding.groups import Ownership
 
 COMMITS = 6
 """A step, the other actor and this one: for the message, and again for its reminder."""
@@ -44,7 +44,7 @@ async def fault_at(number: int, fault: Fault) -> None:
         assert [each.value async for each in c.counts.scan()] == [1, 1]
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/topics")
+@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_a_fault_at_every_commit(fault: Fault) -> None:
     for number in range(COMMITS + 1):

@@ -10,7 +10,7 @@ from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, Trial
 
 HERE = Path(__file__).parent
-pytestmark = pytest.mark.slow("src/coterie/actors", "src/coterie/topics", "src/coterie/testing/simulation")
+pytestmark = pytest.mark.slow("src/coterie/actors", "src/coterie/sharding", "src/coterie/testing/simulation")
 
 TWO_OWNERS = """
 mutate(Host.activate, "partition_of(path))", "min(self.partitions, default=0))")

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 from mutation import mutate
 
+from coterie.sharding.groups import Ownership
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 from coterie.topics.checkpoints import Checkpoint
-from coterie.topics.groups import Ownership
 from coterie.topics.progress import Progress
 from coterie.topics.publishing import Publisher
 

@@ -14,17 +14,17 @@ from simulation.topics.virtual import Fault, FaultyCluster, simulate, until
 
 from coterie import App, Retry, Transaction
 from coterie.ports.log import Record
+from coterie.sharding.groups import Groups, Ownership
 from coterie.state import TransactionGroup
 from coterie.topics import checkpoints, delegation, progress
 from coterie.topics.checkpoints import Checkpoint
 from coterie.topics.consumer import _Session
-from coterie.topics.groups import Groups, Ownership
 from coterie.topics.progress import Progress
 from coterie.topics.publishing import Publisher
 from coterie.topics.relay import Relay
 from coterie.topics.sharing import SharedCommits
 
-slow = pytest.mark.slow("src/coterie/topics", "src/coterie/state")
+slow = pytest.mark.slow("src/coterie/topics", "src/coterie/sharding", "src/coterie/state")
 KINDS = ("transaction", "blind", "plain", "batch", "unordered")
 POISON = 4
 KEYS = 3

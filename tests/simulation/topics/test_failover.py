@@ -13,8 +13,8 @@ from simulation.topics.virtual import FaultyCluster, simulate, until
 from coterie import App, Event, Transaction
 from coterie.context import current
 from coterie.detection import DetectionBlock
-from coterie.topics.failover import Failover
-from coterie.topics.groups import Groups
+from coterie.sharding.failover import Failover
+from coterie.sharding.groups import Groups
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
 LEASE_S = 12.0

@@ -22,9 +22,9 @@ from ...context import CURRENT, Call
 from ...errors import TooLarge
 from ...membership import MembershipBlock
 from ...runtime import Runtime
+from ...sharding.groups import Unit
 from ...state import StrongMap, Transaction, Transactional
 from ...state.maintenance import in_batches
-from ..groups import Unit
 from ..keys import RELAY, Keys
 from ..progress import read_cursor
 from ..subscription import Subscription

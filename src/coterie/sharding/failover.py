@@ -17,11 +17,11 @@ from ..errors import CoterieError, Unavailable
 from ..membership import Member, MembershipBlock
 from ..ports.store import ABSENT, Change, Check, Commit, Put
 from ..runtime import Runtime, ask_at
-from .keys import Keys
+from .keys import GroupKeys
 
 __all__ = ["Failover"]
 
-_log = logging.getLogger("coterie.topics")
+_log = logging.getLogger("coterie.sharding")
 _CRASHED = b"crashed"
 """The value of a marker that was not deleted in time. Until then it is empty."""
 _PING_S = 0.25
@@ -32,7 +32,7 @@ _REFUTE_SHARE = 0.1
 class Failover:
     """Checks suspected members, and refutes suspicions against this node."""
 
-    def __init__(self, runtime: Runtime, keys: Keys, background: Background) -> None:
+    def __init__(self, runtime: Runtime, keys: GroupKeys, background: Background) -> None:
         self.crashed: set[str] = set()
         """The ids of the members whose partitions are free."""
         self._runtime = runtime

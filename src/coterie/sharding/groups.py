@@ -22,16 +22,15 @@ from ..background import Background, cancel_and_wait, wait_at_most
 from ..codec import record_decoder
 from ..errors import Conflict, LeaseLost
 from ..membership import Member, MembershipBlock, MemberState
-from ..ports.store import ABSENT, Batch, Check, Commit, Fence, Put, version_of
+from ..ports.store import ABSENT, Batch, Change, Check, Commit, Fence, Put, version_of
 from ..runtime import Runtime, StoreLease, follow
-from .events import encode
 from .failover import Failover
-from .keys import Keys
+from .keys import GroupKeys
 from .planning import plans
 
 __all__ = ["Groups", "Ownership", "Replaced", "Unit", "Worker"]
 
-_log = logging.getLogger("coterie.topics")
+_log = logging.getLogger("coterie.sharding")
 _SETTLE_S = 0.02
 """How long the planner waits for further changes: nodes often start together."""
 _NEXT_S = 0.5
@@ -39,6 +38,7 @@ _NEXT_S = 0.5
 _MAX_RANK = 3
 _LOOK_S = 5.0
 """How often a node compares the plan with what it does, if nothing seems to change."""
+_encode = msgspec.msgpack.Encoder().encode
 read_plan: Callable[[bytes], tuple[str, ...]] = record_decoder(tuple[str, ...], "a plan of a group")
 
 
@@ -59,7 +59,7 @@ class Worker(Protocol):
 
 
 class Unit(msgspec.Struct, frozen=True, eq=False):
-    """A group and its topic, or the relays of a topic: something whose partitions the nodes share."""
+    """Something whose partitions the nodes share: a consumer group, a topic's relays, an actor type."""
 
     name: str
     partitions: int
@@ -156,9 +156,9 @@ class Ownership:
 class Groups:
     """Shares partitions among the nodes. `units` are those that this node knows, by name."""
 
-    def __init__(self, runtime: Runtime, keys: Keys, units: Mapping[str, Unit]) -> None:
+    def __init__(self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit]) -> None:
         self.runtime: Runtime = runtime
-        self.keys: Keys = keys
+        self.keys: GroupKeys = keys
         self.units: Mapping[str, Unit] = units
         self.owned: dict[str, Ownership] = {}
         """What this node works on, by the key of the owner's entry."""
@@ -166,6 +166,7 @@ class Groups:
         self._membership = runtime.block(MembershipBlock)
         self._membership.followers.append(lambda _event: self._changed())
         self._plans: dict[str, tuple[tuple[str, ...], int]] = {}
+        self._pins: dict[str, str] = {}
         self._owners: dict[str, tuple[str, int]] = {}
         self._background = Background(runtime.ports.entropy.random)
         self._failover = Failover(runtime, keys, self._background)
@@ -217,7 +218,12 @@ class Groups:
     def _assignees(self, unit: Unit) -> Sequence[str]:
         """Return the member that should own each partition, as far as this node knows."""
         if unit.planned:
-            return self._plans.get(unit.name, ((), ABSENT))[0][: self._size(unit)]
+            plan = self._plans.get(unit.name, ((), ABSENT))[0][: self._size(unit)]
+            if not self._pins:
+                return plan
+            members = {each.id for each in self._members(unit.name)}
+            pins = {key: id_ for key, id_ in self._pins.items() if id_ in members}
+            return [pins.get(self.keys.pin(unit.name, n), planned) for n, planned in enumerate(plan)]
         mine = self._assigned.get(unit.name, ())
         return [self.runtime.id if each in mine else "" for each in range(self._size(unit))]
 
@@ -253,6 +259,7 @@ class Groups:
     def _apply(self, batch: Batch) -> None:
         if batch.snapshot:
             self._plans.clear()
+            self._pins.clear()
             self._owners.clear()
             self._failover.crashed.clear()
             there = {change.key for change in batch.changes}
@@ -260,19 +267,25 @@ class Groups:
                 if key not in there and batch.revision >= ownership.version:
                     self._lose(ownership)
         for change in batch.changes:
-            if change.key.startswith(self.keys.plans):
-                unit = change.key[len(self.keys.plans) :]
-                if change.value is None:
-                    self._plans.pop(unit, None)
-                else:
-                    self._plans[unit] = read_plan(change.value), change.version
-            elif change.key.startswith(self.keys.suspects):
-                self._failover.apply(change)
-            elif change.value is None:
-                self._owners[change.key] = "", change.version
-            else:
-                self._owners[change.key] = change.value.decode(), change.version
+            self._apply_one(change)
         self._changed()
+
+    def _apply_one(self, change: Change) -> None:
+        if change.key.startswith(self.keys.plans):
+            unit = change.key[len(self.keys.plans) :]
+            if change.value is None:
+                self._plans.pop(unit, None)
+            else:
+                self._plans[unit] = read_plan(change.value), change.version
+        elif change.key.startswith(self.keys.pins):
+            if change.value is None:
+                self._pins.pop(change.key, None)
+            else:
+                self._pins[change.key] = change.value.decode()
+        elif change.key.startswith(self.keys.suspects):
+            self._failover.apply(change)
+        else:
+            self._owners[change.key] = (change.value or b"").decode(), change.version
 
     # Planning.
 
@@ -295,7 +308,7 @@ class Groups:
                 for unit, plan in self._wanted().items():
                     key, version = self.keys.plans + unit, self._plans.get(unit, ((), ABSENT))[1]
                     try:
-                        await store.commit(Commit((Put(key, encode(plan)),), (), (Check(key, version),)))
+                        await store.commit(Commit((Put(key, _encode(plan)),), (), (Check(key, version),)))
                     except Conflict:  # Another member was first.
                         entry = await store.get(key)
                         if entry is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
-from .keys import RELAY
+from .keys import MOSTLY_IDLE
 
 __all__ = ["plans"]
 
@@ -19,7 +19,7 @@ def plans(
     are idle. The other units in `before` count too, so that nodes which know different units agree.
     """
     totals: defaultdict[bool, Counter[str]] = defaultdict(Counter)
-    loads = {unit: totals[unit.startswith(f"{RELAY}/")] for unit in (*before, *partitions)}
+    loads = {unit: totals[unit.startswith(f"{MOSTLY_IDLE}/")] for unit in (*before, *partitions)}
     for unit, plan in before.items():
         loads[unit].update(plan)
     shares: dict[str, Counter[str]] = {}

@@ -1,0 +1,1 @@
+"""Which node owns which partition. Consumer groups and actors both share their work this way."""

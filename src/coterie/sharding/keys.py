@@ -1,0 +1,33 @@
+"""The keys under which the Store says who owns a partition. A unit is anything that has partitions.
+
+group/plan/<unit>               which member should own each partition
+group/pin/<unit>/<partition>    a member that should own it instead; the entry expires
+group/owner/<unit>/<partition>  the member that owns it; the entry ends with the member's lease
+group/suspect/<member>          a member that may have crashed; the entry ends with that member's lease
+"""
+
+from __future__ import annotations
+
+__all__ = ["MOSTLY_IDLE", "GroupKeys"]
+
+MOSTLY_IDLE = "-"
+"""Units named `-/...`, such as the relays of topics, are balanced separately from the others."""
+
+
+class GroupKeys:
+    """The keys of the units of one block."""
+
+    def __init__(self, app: str, block: str) -> None:
+        self.groups: str = f"{app}/{block}/group/"
+        self.plans: str = f"{self.groups}plan/"
+        self.pins: str = f"{self.groups}pin/"
+        self.owners: str = f"{self.groups}owner/"
+        self.suspects: str = f"{self.groups}suspect/"
+
+    def owner(self, unit: str, partition: int) -> str:
+        """Return the key of the owner of a partition."""
+        return f"{self.owners}{unit}/{partition:04}"
+
+    def pin(self, unit: str, partition: int) -> str:
+        """Return the key that overrides the plan for a partition."""
+        return f"{self.pins}{unit}/{partition:04}"
