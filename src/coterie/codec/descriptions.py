@@ -6,9 +6,11 @@ import functools
 import sys
 import zlib
 from collections.abc import Iterator
-from typing import Any, get_args
+from contextlib import suppress
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-from msgspec import inspect
+from msgspec import Meta, inspect
 
 __all__ = [
     "LISTS",
@@ -20,9 +22,11 @@ __all__ = [
     "names_in_data",
     "parts",
     "portable_type",
+    "type_info",
 ]
 
 LISTS = (inspect.ListType, inspect.SetType, inspect.FrozenSetType, inspect.VarTupleType)
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
 
 
 class Portable:
@@ -123,10 +127,52 @@ def names_in_data(cls: Any, name: str) -> tuple[list[Any], str]:
     return read, field.serialization_alias or field.alias or name
 
 
+def type_info(tp: Any) -> inspect.Type:
+    """Return msgspec's description of a type. Raises `TypeError` or `NameError` if it has none.
+
+    That includes a union of a tuple of fixed length and a type with limits: msgspec 0.22 and 0.23 crash the
+    process when they see one.
+    """
+    pending, seen = [tp], dict[int, object]()
+    while pending:
+        if id(part := pending.pop()) in seen:
+            continue
+        seen[id(part)] = part
+        choices = list(_choices(part))
+        tuples = (each for each in choices if get_origin(each) is tuple and ... not in get_args(each))
+        limits = (getattr(each, name) for each in choices if isinstance(each, Meta) for name in _LIMITS)
+        if any(limit is not None for limit in limits) and any(tuples):
+            raise TypeError("a union cannot have both a tuple of fixed length and limits; use a NamedTuple")
+        for each in choices:
+            pending += get_args(each)
+            if isinstance(cls := get_origin(each) or each, type):
+                pending += _field_types(cls)
+    return inspect.type_info(tp)
+
+
+def _choices(tp: Any) -> Iterator[Any]:
+    """Yield the members of a union and their annotations, looking through aliases and `NewType`."""
+    if get_origin(tp) in {Union, UnionType, Annotated}:
+        for each in get_args(tp):
+            yield from _choices(each)
+    elif (inner := getattr(tp, "__supertype__", None) or getattr(tp, "__value__", None)) is not None:
+        yield from _choices(inner)
+    else:
+        yield tp
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_types(cls: type) -> tuple[Any, ...]:
+    with suppress(NameError, TypeError):  # msgspec reports these.
+        if not is_model(cls) and not issubclass(cls, Portable):
+            return tuple(get_type_hints(cls, include_extras=True).values())
+    return ()
+
+
 def described(tp: Any) -> inspect.Type | None:
     """Return msgspec's description of a type, or None if it has none."""
     try:
-        return inspect.type_info(tp)
+        return type_info(tp)
     except (TypeError, NameError):  # A union of models, for instance, which msgspec cannot tell apart.
         types = tuple(info for part in get_args(tp) if (info := described(part)) is not None)
         return inspect.UnionType(types) if types else None

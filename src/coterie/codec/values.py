@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar, cast, get_type_hints
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration
-from .descriptions import Portable, is_model, names_in_data, parts, portable_type
+from .descriptions import Portable, is_model, names_in_data, parts, portable_type, type_info
 from .losses import find_loss, loss_check
 from .unknown import Find, field_finder
 
@@ -237,7 +237,7 @@ def refuse_loss(value: object, info: msgspec.inspect.Type) -> None:
 def _described(tp: Any) -> msgspec.inspect.Type:
     """Return msgspec's description of `tp`; raise if values of it cannot be encoded."""
     try:
-        info = msgspec.inspect.type_info(tp)
+        info = type_info(tp)
     except (TypeError, NameError) as error:
         raise InvalidConfiguration(
             f"values of type {type_name(tp)} cannot be sent or stored: {error}"
