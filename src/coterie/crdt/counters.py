@@ -20,7 +20,7 @@ from typing import Any
 
 from ..codec import ENCODER
 from ..errors import InvalidArgument
-from . import paths
+from . import paths, tree
 from .dots import Dot, VersionVector
 from .entries import Entry
 from .kinds import Kind, Mergeable
@@ -29,6 +29,7 @@ from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 __all__ = ["Counter", "missed_resets"]
 
 _RANGE = range(-(2**63), 2**63)
+_LARGE = 2**48
 
 
 class Counter(Mergeable):
@@ -46,19 +47,27 @@ class Counter(Mergeable):
         return sum(map(self._amount, self._totals()))
 
     def add(self, amount: int = 1) -> None:
-        """Add `amount`, which may be negative. Raise `InvalidArgument` if a node's total exceeds 64 bits."""
+        """Add `amount`, which may be negative. Raise `InvalidArgument` if the value would exceed 64 bits."""
         draft, path = self._draft(), self._kind.path
         if type(amount) is not int:
             raise InvalidArgument(
                 f"a Counter adds integers, not {amount!r}", hint="count in a smaller unit, such as cents"
             )
         writer, number = draft.dot
-        own = [entry for entry in draft.entries.at(path) if entry[1] == writer]
+        own = tree.between(draft.entries.root, (path, writer), (path, writer + 1))
         first, total = read_total(own[0][3]) if own else (number, 0)
-        if total + amount not in _RANGE:
-            raise InvalidArgument("the total that one node adds to a Counter must fit in 64 bits")
+        # Summing all totals takes time, so only large ones are checked.
+        if abs(total + amount) > _LARGE and (total + amount not in _RANGE or self._overflows(amount)):
+            raise InvalidArgument(
+                "a Counter, and the total that each node adds to it, must fit in 64 bits",
+                hint="count in a larger unit, or reset it",
+            )
         if amount:
             draft.put(path, ENCODER.encode((first, total + amount)), own)
+
+    def _overflows(self, amount: int) -> bool:
+        value = self.value  # Concurrent additions may have pushed it out of range already.
+        return value + amount not in _RANGE and abs(value + amount) > abs(value)
 
     def reset(self) -> None:
         """Subtract the additions that this node has seen. Concurrent additions still count."""

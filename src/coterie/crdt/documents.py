@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Sized
+from typing import Any
 
 from loro import ExportMode, LoroDoc
 
 from ..errors import TooLarge
-from . import paths
-from .entries import Draft, Entry
+from . import paths, tree
+from .entries import EMPTY, Draft, Entries, Entry
 
 __all__ = ["Document"]
 
@@ -38,34 +38,41 @@ _cache: OrderedDict[Entry, Document] = OrderedDict()
 class Document:
     """A loaded document. It has one user from `load` until `release`, so a failed edit is never cached."""
 
-    def __init__(self, base: Entry | None) -> None:
+    def __init__(self, path: bytes, base: Entry | None) -> None:
         self.loro: LoroDoc = LoroDoc()  # type: ignore[no-untyped-call]
+        self.items: Any = (
+            self.loro.get_text("t") if path.endswith(paths.TEXT) else self.loro.get_movable_list("s")
+        )
+        """loro's container, which holds the content."""
         self.stranded: list[Entry] = []
         """Entries that loro cannot apply: they are damaged, or depend on history that was cut."""
-        self._base = base
-        self._base_size = len(base[3]) if base else 0
-        self._entries: tuple[Entry, ...] = ()
-        self._size = 0
+        self._path, self._base = path, base
+        self._entries = EMPTY  # Of the whole key.
         self._truncations, self._salt = paths.SNAPSHOT_HEADER.unpack_from(base[3]) if base else (0, 0)
         self._before = self.loro.oplog_vv
-        self._container: Sized = ()
-        self._length = 0
+        self._size = self._length = self._writer = 0
 
     @staticmethod
-    def load(updates: tuple[Entry, ...], snapshots: tuple[Entry, ...]) -> Document:
-        """Return the document of some entries. The result does not depend on what is cached."""
-        ordered = sorted(snapshots, key=lambda entry: entry[3], reverse=True)
-        base, entries = ordered[0] if ordered else None, updates + snapshots
+    def load(entries: Entries, path: bytes) -> Document:
+        """Return the document at `path`. The result does not depend on what is cached."""
+        snapshots = entries.at(path + paths.SNAPSHOT)
+        if len(snapshots) > 1:
+            snapshots = tuple(sorted(snapshots, key=lambda entry: entry[3], reverse=True))
+        base = snapshots[0] if snapshots else None
         document = _cache.pop(base, None) if base else None
-        if document is None or not document._catch_up(entries):
-            document = Document(base)
-            applied = [document._import([entry]) for entry in ordered]
+        if document is None or not (entries is document._entries or document._catch_up(entries)):
+            document, updates = Document(path, base), entries.at(path)
+            applied = [document._import([entry]) for entry in snapshots]
             if not (document._import(list(updates)) and all(applied)):
-                document = Document(base)
-                document._salvage([*ordered, *updates])
-            document._size = sum(len(entry[3]) for entry in entries if entry not in document.stranded)
-        document._entries = entries
+                document = Document(path, base)
+                document._salvage([*snapshots, *updates])
+            document._entries = entries
+            document._size = sum(len(entry[3]) for entry in document.applied())
         return document
+
+    def applied(self) -> list[Entry]:
+        """Return the entries that are not stranded."""
+        return [entry for entry in self._entries.under(self._path) if entry not in self.stranded]
 
     def release(self) -> None:
         """Let the next `load` reuse the document."""
@@ -74,18 +81,24 @@ class Document:
             if len(_cache) > _MAX_CACHED:
                 _cache.popitem(last=False)
 
-    def _catch_up(self, entries: tuple[Entry, ...]) -> bool:
-        if entries == self._entries:
-            return True
-        new = sorted(set(entries).difference(self._entries))
-        if self.stranded or len(self._entries) + len(new) != len(entries) or any(map(_is_snapshot, new)):
+    def _catch_up(self, entries: Entries) -> bool:
+        """Apply the new updates in `entries`. Return False if the document must be loaded from scratch."""
+        removed, added = tree.difference(self._entries.root, entries.root)
+        if removed and any(entry[0].startswith(self._path) for entry in removed):
             return False
-        self._size += sum(len(entry[3]) for entry in new)
+        new = sorted([entry for entry in added if entry[0].startswith(self._path)])
+        for entry in new:
+            if self.stranded or _is_snapshot(entry):
+                return False
+            self._size += len(entry[3])
+        self._entries = entries
         return self._import(new)
 
     def _import(self, entries: list[Entry]) -> bool:
         """Return whether loro applied all of `entries`."""
         try:
+            if len(entries) == 1:  # Several times faster than a batch of one.
+                return self.loro.import_(_export_in(entries[0])).pending is None
             return not entries or self.loro.import_batch(list(map(_export_in, entries))).pending is None
         except (KeyboardInterrupt, SystemExit):
             raise
@@ -102,44 +115,48 @@ class Document:
 
         That happens when a node that does not have the key yet writes to it after its history was cut.
         """
-        other = Document(None)
+        other = Document(self._path, None)
         other._salvage(self.stranded)
-        other._entries = tuple(entry for entry in self.stranded if entry not in other.stranded)
+        other._entries = Entries.of(self.stranded)
         ours, theirs = (each.loro.oplog_vv.to_spans().inner().keys() for each in (self, other))
         return other if theirs and ours.isdisjoint(theirs) else None
 
-    def begin(self, draft: Draft, container: Sized) -> None:
-        """Prepare for edits of `container` by the writer of `draft`."""
+    def begin(self, draft: Draft) -> None:
+        """Prepare for edits by the writer of `draft`."""
         if self._base is None:
             self._salt = _hash(*draft.dot)
-        self.loro.peer_id = _hash(draft.dot[0], self._salt)
-        self._before, self._container, self._length = self.loro.oplog_vv, container, len(container)
+        if self._writer != draft.dot[0]:
+            self._writer = draft.dot[0]
+            self.loro.peer_id = _hash(self._writer, self._salt)
+        self._before, self._length = self.loro.oplog_vv, len(self.items)
 
-    def save(self, draft: Draft, path: bytes) -> None:
+    def save(self, draft: Draft) -> None:
         """Put the edits since `begin` into `draft`, and release the document."""
         self.loro.commit()
-        if not self._before.includes_vv(self.loro.oplog_vv):
+        if len(self.items) != self._length or not self._before.includes_vv(self.loro.oplog_vv):
             update = self.loro.export(ExportMode.Updates(self._before)).removeprefix(_MAGIC)
             self._size += len(update)
+            limit = 2 * len(self._base[3] if self._base else b"") + MIN_UPDATE_BYTES
             # An edit of an empty document must not depend on entries, which `truncate` may be removing.
-            due = not self._length or self._size > 2 * self._base_size + MIN_UPDATE_BYTES
+            due = not self._length or self._size > limit
             snapshot = self.loro.export(ExportMode.Snapshot()) if due else b""
-            if len(snapshot) > MAX_BYTES and len(self._container) >= self._length:
+            if len(snapshot) > MAX_BYTES and len(self.items) >= self._length:
                 raise TooLarge(
                     f"a document may take {MAX_BYTES:,} bytes with its history, not {len(snapshot):,}",
                     hint="split it over several keys; history is only cut while all replicas are reachable",
                 )
             if 0 < len(snapshot) <= MAX_BYTES:
-                self._replace(draft, path, snapshot)
+                self._replace(draft, snapshot)
             else:
-                draft.put(path, update, ())
-            self._entries = draft.entries.under(path)
+                draft.put(self._path, update, ())
+            self._entries = draft.entries
         self.release()
 
-    def truncate(self, draft: Draft, path: bytes, *, empty: bool) -> None:
+    def truncate(self, draft: Draft) -> None:
         """Drop the history if that is worthwhile. All entries must be stable."""
+        empty = self.items.is_empty()
         if empty and not self._truncations:
-            draft.drop(self._entries)
+            draft.drop(self.applied())
             return
         if not empty and not worth_truncating(self._size, 0):
             self.release()
@@ -150,12 +167,12 @@ class Document:
         history = len(self.loro.export(ExportMode.Snapshot())) - len(shallow)
         if worth_truncating(history, len(shallow)) or (empty and history > len(shallow)):
             self._truncations, self._salt = self._truncations + 1, _hash(*draft.dot)
-            self._replace(draft, path, shallow)
+            self._replace(draft, shallow)
 
-    def _replace(self, draft: Draft, path: bytes, snapshot: bytes) -> None:
+    def _replace(self, draft: Draft, snapshot: bytes) -> None:
         content = paths.SNAPSHOT_HEADER.pack(self._truncations, self._salt) + snapshot.removeprefix(_MAGIC)
-        draft.drop(entry for entry in self._entries if entry not in self.stranded)
-        draft.put(path + paths.SNAPSHOT, content, ())
+        draft.drop(self.applied())
+        draft.put(self._path + paths.SNAPSHOT, content, ())
         self._base = None  # Do not cache it: the next user loads the snapshot, as every other node does.
 
 

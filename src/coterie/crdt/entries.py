@@ -8,16 +8,20 @@ types", 2018).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, pairwise
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+import msgspec
 
 from ..codec import ENCODER, record_decoder
 from ..errors import CorruptData
 from . import paths, tree
 from .dots import Dot, Positive, VersionVector
 from .tree import Entry
+
+if TYPE_CHECKING:
+    from .documents import Document
 
 __all__ = ["EMPTY", "Change", "Delta", "Draft", "Entries", "Entry", "merge", "pack", "pack_encoded", "unpack"]
 
@@ -33,7 +37,7 @@ _MAX_PACKED_ENTRIES = 8
 _MAX_PACKED_BYTES = 1024
 
 _read_entries = record_decoder(tuple[tuple[bytes, Positive, Positive, bytes], ...], "a mergeable value")
-# Not `Positive | tuple`: msgspec 0.22 crashes on a union of a constrained integer and a tuple.
+# Not `Positive | tuple`, which crashes msgspec: see `codec.descriptions.type_info`.
 _read_changes = record_decoder(
     list[tuple[bytes, list[int | tuple[Positive, Positive]], bytes | None]], "a delta"
 )
@@ -80,8 +84,7 @@ class Delta(NamedTuple):
         return Delta(dot, tuple(changes.values()))
 
 
-@dataclass(slots=True, eq=False)
-class Entries:
+class Entries(msgspec.Struct, eq=False, gc=False):
     """The live entries of one key, sorted. Immutable: a change takes O(log n) and returns a new version."""
 
     root: tree.Tree = ()
@@ -102,6 +105,9 @@ class Entries:
             isinstance(other, Entries) and len(self) == len(other) and self.under(b"") == other.under(b"")
         )
 
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
     def __hash__(self) -> int:
         return hash(self.under(b""))
 
@@ -112,7 +118,7 @@ class Entries:
     def under(self, prefix: bytes) -> tuple[Entry, ...]:
         """Return the entries whose paths start with `prefix`, which is empty or ends in ASCII."""
         if not prefix:
-            return self.root if isinstance(self.root, tuple) else tree.between(self.root, (), (b"\xff",))
+            return self.root if isinstance(self.root, tuple) else tree.flatten(self.root)
         return tree.between(self.root, (prefix,), (paths.after(prefix),))
 
     def heads(self) -> Iterator[bytes]:
@@ -194,19 +200,22 @@ def unpack(packed: bytes | Entries) -> Entries:
     return Entries(tree.build(_read_entries(packed))) if isinstance(packed, bytes) else packed
 
 
-class Draft:
+class Draft(msgspec.Struct, eq=False):
     """An update in progress. It reads its own changes, and collects them into one delta."""
 
-    __slots__ = ("_changes", "documents", "dot", "entries", "now_s", "open")
+    entries: Entries
+    dot: Dot
+    now_s: float = 0
+    open: bool = True
+    documents: dict[bytes, Document] = {}
+    """The open documents of `Text` and `Sequence`, by path. `finish` saves them."""
+    copies: dict[bytes, list[Callable[[], bool]]] = {}
+    """By field, a check for each mutable element that was read: has the user changed it in place?"""
+    _changes: dict[bytes, Change] = {}
 
-    def __init__(self, entries: Entries, dot: Dot, now_s: float = 0) -> None:
-        self.entries: Entries = entries
-        self.dot: Dot = dot
-        self.now_s: float = now_s
-        self.open: bool = True
-        self.documents: dict[bytes, Any] = {}
-        """The open documents of `Text` and `Sequence`, by path. `finish` saves them."""
-        self._changes: dict[bytes, Change] = {}
+    def edits(self, prefix: bytes) -> bool:
+        """Return whether something under `prefix` has been edited."""
+        return any(path.removeprefix(_CLEAR).startswith(prefix) for path in (*self._changes, *self.documents))
 
     def put(self, path: bytes, content: bytes | None, over: Iterable[Entry] | None = None) -> None:
         """Replace entries at `path`, by default all, with one that has `content`, or with none.
@@ -215,11 +224,11 @@ class Draft:
         """
         root, dot = self.entries.root, self.dot
         earlier = self._changes.pop(path, None)
-        replaced = list(earlier[1]) if earlier else []
+        replaced = [*earlier[1]] if earlier else []
         for entry in self.entries.at(path) if over is None else over:
             root = tree.remove(root, entry[:3])
-            if entry[1:3] != dot:
-                replaced.append(entry[1:3])
+            if (old := entry[1:3]) != dot:
+                replaced.append(old)
         if content is not None:
             root = tree.insert(root, (path, dot[0], dot[1], content))
         if replaced or content is not None:
@@ -244,6 +253,5 @@ class Draft:
     def finish(self) -> tuple[Delta | None, Entries]:
         """Return the delta, or None if nothing changed, and the new entries."""
         while self.documents:
-            path, document = self.documents.popitem()
-            document.save(self, path)
+            self.documents.popitem()[1].save(self)
         return Delta(self.dot, tuple(self._changes.values())) if self._changes else None, self.entries

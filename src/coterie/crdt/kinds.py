@@ -32,6 +32,7 @@ M = TypeVar("M", bound="Mergeable")
 
 _MAX_DEPTH = 16
 _typed_dict: Any = TypedDict
+_IMMUTABLE = frozenset({str, int, float, bytes, bool, type(None)})
 _UNTYPED = codec_for(Any)
 
 
@@ -87,6 +88,14 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
             f"this {self._kind.name} is a read-only snapshot",
             hint="change it inside the function that you pass to `await map.update(key, fn)`",
         )
+
+    def _decode(self, data: bytes) -> Any:
+        """Return a copy of an element. A draft remembers it, to refuse changes that would be lost."""
+        kind, source = self._kind, self._source
+        element = kind.decode(data)
+        if isinstance(source, Draft) and source.open and type(element) not in _IMMUTABLE:
+            source.copies.setdefault(kind.path, []).append(functools.partial(kind.differs, element, data))
+        return element
 
     def _plain(self) -> Any:
         """Return the value as standard types and elements."""
@@ -160,12 +169,14 @@ class Record(Mergeable):
             return self._kind.fields[name].view(self._source)
 
         def __setattr__(self, name, value):
-            if name not in Mergeable.__slots__:
+            if name in Mergeable.__slots__:
+                object.__setattr__(self, name, value)
+            # `post.tags |= {...}` assigns the field to itself.
+            elif not (_is_part_of(value, self._source) and value._kind is self._kind.fields.get(name)):
                 raise InvalidArgument(
                     f"you cannot assign to `{name}` of {type(self).__name__}",
                     hint=f"call a method of the field, such as `.{name}.set(...)` or `.{name}.add(...)`",
                 )
-            object.__setattr__(self, name, value)
 
     def _plain(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in self._kind.fields}
@@ -241,8 +252,8 @@ class Kind(Generic[M]):
             result = fn(self.view(draft))
         finally:
             draft.open = False
-        if result is not None:
-            _check_result(result, changed=draft.entries is not entries or bool(draft.documents))
+        if result is not None or draft.copies:
+            _refuse_lost_changes(self, draft, result)
         return draft.finish()
 
     def assign(self, draft: M, value: object) -> None:
@@ -264,11 +275,19 @@ class Kind(Generic[M]):
     def encode(self, element: object) -> bytes:
         """Return the encoding of an element; raise `InvalidArgument` if it is of another type."""
         try:
-            return self.codec.encode_valid(element)
+            encoded = self.codec.encode_valid(element)
+            if type(element) not in _IMMUTABLE and not self.codec.has_objects:
+                self.codec.decode(encoded)  # `Any` admits values that cannot be read back.
         except InvalidArgument:
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"{self.name} cannot store this value: {error}") from error
+        return encoded
+
+    def differs(self, element: object, data: bytes) -> bool:
+        """Return whether an element has changed since it was decoded from `data`."""
+        original = self.decode(data)
+        return element != original and self.encode(element) != self.encode(original)  # NaN equals nothing.
 
     def decode(self, data: bytes) -> Any:
         """Return an element; raise `CorruptData` if it was written as an incompatible type."""
@@ -301,18 +320,35 @@ def _portable(tp: Any) -> tuple[Kind[Any], Any]:
     return kind, kind.cls._plain_type(kind)
 
 
-def _check_result(result: object, *, changed: bool) -> None:
-    """Refuse functions whose change would be lost without notice."""
+def _is_part_of(value: object, source: Entries | Draft) -> bool:
+    return isinstance(value, Mergeable) and value._source is source
+
+
+def _refuse_lost_changes(kind: Kind[Any], draft: Draft, result: object) -> None:
+    """Raise `InvalidArgument` if the function of an update tried a change that has no effect."""
     if inspect.iscoroutine(result):
         result.close()
         raise InvalidArgument(
             "the function of `update` must not be async", hint="await what you need before you call `update`"
         )
-    results = result if isinstance(result, tuple | list) else [result]  # As in `lambda r: (r.a.add(), ...)`.
-    if not changed and not all(isinstance(each, bool | Mergeable | None) for each in results):
+    for path, checks in draft.copies.items():
+        if not draft.edits(path) and any(changed() for changed in checks):
+            where = ".".join(paths.names(path)) or kind.name
+            raise InvalidArgument(
+                f"the function of `update` changed an element of `{where}` in place, which stores nothing",
+                hint="pass the changed element to `set` or `add`; or copy it, if it should not be stored",
+            )
+    # Lambdas return things by accident, as in `(r.a.add(), r.b.add())` and `"a" in s and s.remove("a")`.
+    single = kind.cls._tag in {paths.REGISTER, paths.MULTI_VALUE}
+    results = result if isinstance(result, tuple | list) and not single else [result]
+    holds_bool = kind.cls._tag == paths.FLAG or kind.codec.type is bool
+    if not draft.edits(b"") and not all(
+        each is None or _is_part_of(each, draft) or (isinstance(each, bool) and not holds_bool)
+        for each in results
+    ):
         raise InvalidArgument(
             "the function of `update` returned a value, but did not change its draft",
-            hint="call a method of the draft, as in `lambda cart: cart.add('apple')`",
+            hint="call a method of the draft and return nothing, as in `lambda cart: cart.add('apple')`",
         )
 
 
@@ -353,6 +389,8 @@ def _fields(cls: type[Record], prefix: bytes) -> list[tuple[str, Any]]:
 
     if len(paths.names(prefix)) >= _MAX_DEPTH:
         raise refusal(f"contains itself, or is nested {_MAX_DEPTH} deep", "refer to other records by key")
+    if cls.__setattr__ is not Record.__setattr__:
+        raise refusal("is frozen, or has its own `__setattr__`", "remove that: a Record needs no @dataclass")
     if getattr(cls, "__parameters__", ()):
         raise refusal("is generic", "give its fields concrete types")
     try:

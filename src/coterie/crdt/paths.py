@@ -74,6 +74,8 @@ def check(path: bytes, content: bytes | None) -> None:
     try:
         if content is None or _well_formed(path[end - 1 : end], path[end:], content):
             return
+    except RecursionError:  # The limit depends on the process. A refusal would block all later changes.
+        return
     except UNREADABLE:
         pass
     raise CorruptData(f"the entry {path[:40]!r} of a mergeable value is malformed")

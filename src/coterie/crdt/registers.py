@@ -28,7 +28,7 @@ class Register(Mergeable, Generic[T]):
     def value(self) -> T | None:
         """The value, or None if it is not set."""
         contents = [entry[3] for entry in self._entries.at(self._kind.path)]
-        return self._kind.decode(max(contents)[STAMP_BYTES:]) if contents else None
+        return self._decode(max(contents)[STAMP_BYTES:]) if contents else None
 
     def set(self, value: T) -> None:
         """Replace the value; raise `InvalidArgument` if it is of another type."""
@@ -67,7 +67,7 @@ class MultiValue(Mergeable, Generic[T]):
     @property
     def values(self) -> list[T]:
         """The distinct concurrent values, in the same order on every node; empty if none is set."""
-        return [self._kind.decode(content) for content in sorted({entry[3] for entry in self._own()})]
+        return [self._decode(content) for content in sorted({entry[3] for entry in self._own()})]
 
     def set(self, value: T) -> None:
         """Replace all values that this node has seen; raise `InvalidArgument` for another type."""

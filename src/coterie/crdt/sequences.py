@@ -49,19 +49,15 @@ class Ordered(Mergeable):
                 f"{kind.name} needs the library loro", hint="pip install 'coterie[text]'"
             )
 
-    def _container(self, document: Document) -> Any:
-        raise NotImplementedError
-
     def _load(self) -> Document:
-        entries, path = self._entries, self._kind.path
-        return _documents().load(entries.at(path), entries.at(path + paths.SNAPSHOT))
+        return _documents().load(self._entries, self._kind.path)
 
     def _read(self, read: abc.Callable[[Any], E]) -> E:
         source = self._source
         if isinstance(source, Draft) and self._kind.path in source.documents:
-            return read(self._container(source.documents[self._kind.path]))
+            return read(source.documents[self._kind.path].items)
         document = self._load()
-        found = read(self._container(document))
+        found = read(document.items)
         document.release()
         return found
 
@@ -70,8 +66,8 @@ class Ordered(Mergeable):
         draft, path = self._draft(), self._kind.path
         if path not in draft.documents:
             document = draft.documents[path] = self._load()
-            document.begin(draft, self._container(document))
-        container = self._container(draft.documents[path])
+            document.begin(draft)
+        container = draft.documents[path].items
         length = len(container)
         if type(index) is not int or type(count) is not int or not 0 <= index <= index + count <= length:
             raise InvalidArgument(
@@ -90,10 +86,10 @@ class Ordered(Mergeable):
             return
         draft, document = self._draft(), self._load()
         if (other := document.unrelated()) is not None:
-            draft.drop(other._entries)
-            self._extend(self._container(other))
+            draft.drop(other.applied())
+            self._extend(other.items)
         else:
-            document.truncate(draft, self._kind.path, empty=self._container(document).is_empty())
+            document.truncate(draft)
 
     def _extend(self, container: Any) -> None:
         """Append the content of another document."""
@@ -139,13 +135,13 @@ class Text(Ordered):
 
     def append(self, text: str) -> None:
         """Insert `text` at the end."""
-        self.insert(len(self), text)
+        self.insert(len(self._edit()), text)
 
     def set(self, text: str) -> None:
         """Change the value to `text` by editing what differs, so concurrent edits keep their place."""
         container = self._edit()
         start, count, passage = _difference(self.value, self._valid(text))
-        if max(count, len(passage)) <= _MAX_DIFF:
+        if count and passage and max(count, len(passage)) <= _MAX_DIFF:
             container.update(text)
         else:
             container.splice(start, count, passage)
@@ -153,11 +149,9 @@ class Text(Ordered):
     def _valid(self, text: object) -> str:
         if not isinstance(text, str):
             raise InvalidArgument(f"a Text holds a str, not {type(text).__name__}")
-        self._kind.encode(text)  # Refuses lone surrogates.
+        if not text.isascii():
+            self._kind.encode(text)  # Refuses lone surrogates.
         return text
-
-    def _container(self, document: Document) -> Any:
-        return document.loro.get_text("t")
 
     def _extend(self, container: Any) -> None:
         self.append(container.to_string())
@@ -217,20 +211,17 @@ class Sequence(Ordered, abc.Sequence[E], Generic[E]):
         length = len(self)
         if not -length <= index < length:
             raise IndexError(f"index {index} is outside this {self._kind.name} of length {length}")
-        return self._kind.decode(self._read(lambda items: items.get(index % length).value))
+        return self._decode(self._read(lambda items: items.get(index % length).value))
 
     def __iter__(self) -> abc.Iterator[E]:
         return iter(self._plain())
-
-    def _container(self, document: Document) -> Any:
-        return document.loro.get_movable_list("s")
 
     def _extend(self, container: Any) -> None:
         for encoded in container.get_value():
             self._edit().push(encoded)
 
     def _plain(self) -> list[E]:
-        return list(map(self._kind.decode, self._read(lambda items: items.get_value())))
+        return list(map(self._decode, self._read(lambda items: items.get_value())))
 
     def _assign(self, plain: Any) -> None:
         start, count, elements = _difference(self._plain(), elements_of(self._kind, plain))
@@ -247,5 +238,9 @@ def _difference(old: abc.Sequence[Any], new: abc.Sequence[Any]) -> tuple[int, in
 
 def _common(old: abc.Sequence[Any], new: abc.Sequence[Any]) -> int:
     """Return the length of the common prefix."""
-    differences = (at for at, (a, b) in enumerate(zip(old, new, strict=False)) if a != b)
-    return next(differences, min(len(old), len(new)))
+    at, step, end = 0, 4096, min(len(old), len(new))
+    while step:  # Comparing slices is much faster than comparing items.
+        while at + step <= end and old[at : at + step] == new[at : at + step]:
+            at += step
+        step //= 8
+    return at

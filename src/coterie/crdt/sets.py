@@ -8,9 +8,11 @@ that differs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Set
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from ..codec import canonical
+import msgspec
+
+from ..codec import ENCODER, UNENCODABLE, canonical
 from ..errors import InvalidArgument
 from . import paths, tree
 from .kinds import Mergeable, elements_of
@@ -19,6 +21,8 @@ from .paths import TOMBSTONE
 __all__ = ["AddWinsSet", "RemoveWinsSet"]
 
 E = TypeVar("E")
+
+_SCALARS = frozenset({str, int, bytes})
 
 
 class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
@@ -37,11 +41,38 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         for element in elements:
             path = self._entry(element)[0]
             if self._kind.codec.has_objects and not draft.entries.at(path):
-                # Another version may have added it, with fields that this version does not see.
-                for other, encoded in self._members().items():
-                    if self._kind.decode(encoded) == element:
-                        draft.put(other, self._removal)
+                for other in self._aliases(element, path):
+                    draft.put(other, self._removal)
             draft.put(path, self._removal)
+
+    def _aliases(self, element: E, path: bytes) -> list[bytes]:
+        """Return the paths at which other versions have added an element, with fields unknown to this one."""
+        kind, start = self._kind, len(self._kind.path)
+        clue = _longest_scalar(msgspec.msgpack.decode(path[start:]))  # Decoding every element would be slow.
+        candidates = [entry for entry in self._own() if entry[0].find(clue) >= 0]
+        return [
+            other
+            for other, _, _, content in candidates
+            if content != TOMBSTONE and kind.decode(content or other[start:]) == element
+        ]
+
+    # Without these four, `cart |= {...}` would only rebind the name, and store nothing.
+    def __ior__(self, other: Set[E]) -> Self:  # type: ignore[override,misc]
+        self.add(*other)
+        return self
+
+    def __isub__(self, other: Set[E]) -> Self:
+        self.remove(*other)
+        return self
+
+    def __iand__(self, other: Set[E]) -> Self:
+        self.remove(*[each for each in self if each not in other])
+        return self
+
+    def __ixor__(self, other: Set[E]) -> Self:  # type: ignore[override,misc]
+        for each in list(other):
+            (self.remove if each in self else self.add)(each)
+        return self
 
     def clear(self) -> None:
         """Remove all elements that this node has seen."""
@@ -55,9 +86,16 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         """Return the path and the content for an element."""
         kind = self._kind
         encoded = kind.encode(element)
-        if type(element) in {str, int, bytes}:
+        if type(element) in _SCALARS:
             return kind.path + encoded, b""
-        identity = canonical(kind.decode(encoded))
+        stored = kind.decode(encoded)
+        try:
+            identity = canonical(stored + 0.0 if type(stored) is float else stored)  # -0.0 becomes 0.0.
+        except UNENCODABLE as error:
+            raise InvalidArgument(
+                f"{kind.name} cannot compare this value with others: {error}",
+                hint="give its dicts str keys, and do not nest it so deeply",
+            ) from error
         return kind.path + identity, encoded if kind.codec.has_objects and encoded != identity else b""
 
     def _members(self) -> dict[bytes, bytes]:
@@ -74,7 +112,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         return bool(contents) and TOMBSTONE not in contents
 
     def __iter__(self) -> Iterator[E]:
-        return map(self._kind.decode, self._members().values())
+        return map(self._decode, self._members().values())
 
     def __len__(self) -> int:
         return len(self._members())
@@ -111,6 +149,14 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
     def __repr__(self) -> str:
         elements = ", ".join(map(repr, self))
         return f"{self._name()}({elements and '{' + elements + '}'})"
+
+
+def _longest_scalar(plain: object) -> bytes:
+    """Return the encoding of the longest string or integer among the values within plain data."""
+    if isinstance(plain, dict | list):
+        inside = plain.values() if isinstance(plain, dict) else plain
+        return max(map(_longest_scalar, inside), key=len, default=b"")
+    return ENCODER.encode(plain) if type(plain) in _SCALARS else b""
 
 
 class AddWinsSet(_Set[E]):

@@ -7,10 +7,13 @@ Nodes split when they overflow and disappear when they are empty, but are never 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass
+from collections.abc import Iterable
+from itertools import chain
 from typing import Any, TypeAlias
 
-__all__ = ["Entry", "Tree", "between", "build", "first", "insert", "remove"]
+import msgspec
+
+__all__ = ["Entry", "Tree", "between", "build", "difference", "first", "flatten", "insert", "remove"]
 
 Entry: TypeAlias = tuple[bytes, int, int, bytes]
 """Path, writer, number and content. The first three identify it."""
@@ -21,8 +24,7 @@ _Bound: TypeAlias = tuple[Any, ...]
 WIDTH = 64
 
 
-@dataclass(slots=True)
-class Branch:
+class Branch(msgspec.Struct, gc=False):
     """An inner node. `bounds[i]` separates `children[i]` from `children[i + 1]`."""
 
     bounds: tuple[_Bound, ...]
@@ -52,7 +54,7 @@ def between(tree: Tree, low: _Bound, high: _Bound) -> tuple[Entry, ...]:
     while not isinstance(tree, tuple):
         children = tree.children[bisect_right(tree.bounds, low) : bisect_left(tree.bounds, high) + 1]
         if len(children) != 1:
-            return tuple([entry for child in children for entry in between(child, low, high)])
+            return flatten(*[between(child, low, high) for child in children])
         tree = children[0]
     return tree[bisect_left(tree, low) : bisect_left(tree, high)]
 
@@ -68,10 +70,33 @@ def first(tree: Tree, low: _Bound) -> Entry | None:
     return None
 
 
+def difference(old: Tree, new: Tree) -> tuple[Iterable[Entry], Iterable[Entry]]:
+    """Return the entries that only `old` has, and those that only `new` has. It skips shared subtrees."""
+    if isinstance(old, tuple) and isinstance(new, tuple):
+        if new[: len(old)] == old:
+            return (), new[len(old) :]
+    elif isinstance(old, Branch) and isinstance(new, Branch):
+        shared = set(map(id, old.children)).intersection(map(id, new.children))
+        ours = [child for child in old.children if id(child) not in shared]
+        theirs = [child for child in new.children if id(child) not in shared]
+        if len(ours) == len(theirs) == 1:
+            return difference(ours[0], theirs[0])
+        old, new = flatten(*ours), flatten(*theirs)
+    before, after = set(flatten(old)), set(flatten(new))
+    return before - after, after - before
+
+
+def flatten(*trees: Tree) -> tuple[Entry, ...]:
+    """Return all entries, in order."""
+    return tuple(chain(*(each if isinstance(each, tuple) else flatten(*each.children) for each in trees)))
+
+
 def insert(tree: Tree, entry: Entry) -> Tree:
     """Return `tree` with `entry`, which it must not hold yet."""
+    if isinstance(tree, tuple) and not tree:
+        return (entry,)
     tree = _insert(tree, entry)
-    return _split(tree) or tree
+    return _split(tree) if len(tree if isinstance(tree, tuple) else tree.children) > WIDTH else tree
 
 
 def _insert(tree: Tree, entry: Entry) -> Tree:
@@ -81,17 +106,16 @@ def _insert(tree: Tree, entry: Entry) -> Tree:
         return tuple(entries)
     bounds, children = tree.bounds, list(tree.children)
     at = bisect_right(bounds, entry)
-    children[at] = _insert(children[at], entry)
-    if halves := _split(children[at]):
+    child = children[at] = _insert(children[at], entry)
+    if len(child if isinstance(child, tuple) else child.children) > WIDTH:
+        halves = _split(child)
         children[at : at + 1] = halves.children
         bounds = bounds[:at] + halves.bounds + bounds[at:]
     return Branch(bounds, tuple(children), tree.size + 1)
 
 
-def _split(tree: Tree) -> Branch | None:
-    """Return a branch with the two halves of a node, if the node is too wide."""
-    if len(tree if isinstance(tree, tuple) else tree.children) <= WIDTH:
-        return None
+def _split(tree: Tree) -> Branch:
+    """Return a branch with the two halves of a node."""
     half = WIDTH // 2
     if isinstance(tree, tuple):
         return Branch((tree[half][:3],), (tree[:half], tree[half:]), len(tree))

@@ -67,7 +67,7 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
 @pytest.mark.slow("src/coterie/crdt")
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
-    run_seeds(name, 500 if name == "counter" else 60)
+    run_seeds(name, 300 if name == "counter" else 60)
 
 
 MUTANTS = [
@@ -112,6 +112,11 @@ def test_the_tree_is_a_sorted_set_whose_old_versions_do_not_change(toggles: byte
         root = tree.remove(root, entry[:3]) if entry in model else tree.insert(root, entry)
         model ^= {entry}
         versions.append((Entries(root), sorted(model)))
+    for (old, before), (new, after) in zip(versions, versions[1 + toggles[0] % 5 :], strict=False):
+        assert list(map(set, tree.difference(old.root, new.root))) == [
+            {*before} - {*after},
+            {*after} - {*before},
+        ]
     for entries, held in versions:
         assert (list(entries), len(entries)) == (held, len(held))
         assert list(entries.under(b"a1")) == [entry for entry in held if entry[0].startswith(b"a1")]

@@ -8,8 +8,9 @@ import tracemalloc
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Annotated, Any, NamedTuple, NewType
 
+import msgspec
 import pydantic
 import pytest
 
@@ -47,6 +48,11 @@ class ColoredItem:
 class PricedItem:
     sku: str
     price: int
+
+
+@dataclass(frozen=True)
+class Frozen:
+    at: int = 0
 
 
 class Model(pydantic.BaseModel):
@@ -121,6 +127,11 @@ async def _asynchronous(_: object) -> None: ...
     [
         (Counter, _asynchronous, "must not be async"),
         (Counter, lambda c: c.value + 1, "did not change its draft"),
+        (Counter, lambda _: Key(Counter).put(1).value, "did not change its draft"),
+        (Flag, lambda f: not f.on, "did not change its draft"),
+        (Register[list[int]], lambda _: [], "did not change its draft"),
+        (Register[Any], lambda r: r.set({Frozen(): 1}), "hashable"),
+        (AddWinsSet[dict[int, int]], lambda s: s.add({1: 2}), "cannot compare"),
         (Counter, lambda c: c.add(0.5), "adds integers"),
         (Counter, lambda c: c.add(2**63), "64 bits"),
         (Counter, lambda _: Counter(), "cannot create"),
@@ -192,6 +203,72 @@ def test_a_set_reads_like_a_frozenset_and_equal_elements_are_one() -> None:
     assert value == {1, 2} != value & {1}
     assert "a" not in value
     assert len(Key(AddWinsSet[dict[str, int]]).put([{"a": 1, "b": 2}, {"b": 2, "a": 1}]).value) == 1
+
+
+def test_operators_change_a_set_in_place() -> None:
+    class Tagged(Record):
+        tags: AddWinsSet[float]
+
+    def change(tagged: Tagged) -> None:
+        tagged.tags |= {0.0, 1, 2, 3}
+        tagged.tags -= {-0.0}
+        tagged.tags &= {0, 1, 2}
+        tagged.tags ^= {2, 4}
+
+    (key := Key(Tagged)).update(change)
+    assert key.value.tags == {1, 4}
+
+
+@pytest.mark.parametrize(
+    ("tp", "read", "store"),
+    [
+        (Register, lambda r: r.value, "set"),
+        (MultiValue, lambda m: m.values[0], "set"),
+        (Sequence, lambda s: s[0], "append"),
+        (AddWinsSet, lambda s: next(iter(s)), "add"),
+    ],
+)
+def test_an_element_that_is_changed_but_not_stored_is_refused(tp: Any, read: Any, store: str) -> None:
+    key = Key(tp[list[float]])
+    key.update(lambda draft: getattr(draft, store)([float("nan")]))
+    with pytest.raises(InvalidArgument, match="in place"):
+        key.update(lambda draft: read(draft).append(1))
+    assert not key.update(lambda draft: read(draft).reverse())
+    assert key.update(lambda draft: getattr(draft, store)(read(draft).__iadd__([1])))
+
+
+def test_a_counter_that_overflows_concurrently_stays_exact_and_can_only_shrink() -> None:
+    a, b, c = (Key(Counter, writer).put(2**62) for writer in (1, 2, 3))
+    assert a.take(b).take(c).value == 3 * 2**62
+    with pytest.raises(InvalidArgument, match="64 bits"):
+        a.update(Counter.add)
+    assert a.update(lambda counter: counter.add(-1))
+    assert a.put(1).value == 1
+
+
+def test_a_value_too_deep_for_this_process_does_not_block_the_log() -> None:
+    sent = Delta((2, 1), ((b"m", (), b"\x91" * 100_000 + b"\0"),))
+    key = Key(MultiValue[Any])
+    key.entries = EMPTY.apply(Delta.decode(sent.dot, sent.encode()))
+    with pytest.raises(CorruptData, match="delete the key"):
+        list(key.value.values)
+    assert key.put(1).value == [1]
+
+
+Limited = NewType("Limited", Annotated[int, msgspec.Meta(ge=1)])
+
+
+@dataclass
+class Span:
+    parts: list[Span]
+    pages: Limited | tuple[int, int]
+
+
+@pytest.mark.parametrize("tp", [Limited | tuple[int], dict[str, Span | None]])
+def test_a_type_that_would_crash_msgspec_is_refused(tp: Any) -> None:
+    with pytest.raises(InvalidConfiguration, match="use a NamedTuple"):
+        kind_of(Register[tp])
+    assert codec_for(Limited | NamedTuple("Pair", [("a", int)])).decode(b"\x91\x01") == (1,)
 
 
 def test_elements_and_records_can_gain_fields() -> None:
