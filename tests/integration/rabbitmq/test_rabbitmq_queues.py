@@ -14,6 +14,8 @@ import pytest
 import pytest_asyncio
 
 from coterie import App, Retry, Transaction
+from coterie.engines.rabbitmq.queue import open_topic
+from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
 from coterie.ports.queue import Message
 from coterie.testing import Cluster, lab
@@ -305,6 +307,20 @@ async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> Non
         await owner.connect()
         await owner.send_jobs([1])
         assert await up_to(1) == [0, 1]
+
+
+async def test_a_queue_is_replaced_while_its_consumer_is_busy(owner: Owner) -> None:
+    queue = open_topic(owner.url, entropy=SystemEntropy())
+    try:
+        for number in range(3):
+            await owner.send_jobs([number])
+            assert [each.id for each in await queue.receive(1)] == [f"job-{number}"]
+            await queue.acknowledge()
+            await owner.channel.queue_delete(owner.queue)
+            await owner.connection.close()
+            await owner.connect()
+    finally:
+        await queue.close()
 
 
 async def test_each_message_counts_once_while_nodes_and_the_broker_are_killed(

@@ -139,7 +139,7 @@ class AmqpQueue:
         self._sender, self._receiver = _Link(config), _Link(config)
         self._confirmed: dict[str, None] = {}
         """The ids that got through in failed calls. A retry skips them, or it would refill a full queue."""
-        self._consuming = False
+        self._consuming = self._was_cancelled = False
         self._arrived: list[tuple[int, Message]] = []
         self._returned: list[tuple[int, Message]] = []
         """The messages that the caller has, with their delivery tags. These are valid on one channel only."""
@@ -206,6 +206,9 @@ class AmqpQueue:
                 f"the queue {self._config.queue!r} has a message that cannot be read: {self._unreadable}",
                 hint="ids and names of headers must be UTF-8: remove the message, then restart this node",
             )
+        if self._was_cancelled:  # The old channel would get nothing from a new queue of the same name.
+            self._was_cancelled = False
+            await self.release()
         if self._channel is None:
             self._channel = await self._receiver.open()
             self._channel.closing.add_done_callback(self._closed)
@@ -225,7 +228,7 @@ class AmqpQueue:
 
     def _cancelled(self, _frame: object) -> None:
         """Note that the broker has ended the deliveries, for instance because the queue was deleted."""
-        self._consuming = False
+        self._consuming, self._was_cancelled = False, True
         self._changed.set()
 
     def _closed(self, closing: asyncio.Future[Any]) -> None:
