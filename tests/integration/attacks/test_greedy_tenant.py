@@ -210,7 +210,7 @@ async def test_the_tenant_follows_work_through_workflows_and_handlers() -> None:
             "acquire(self.runtime.id,",
         ),
         (test_slow_calls_leave_room_for_others, TenantBlock._enter, "<= running", "< 0"),
-        (test_a_tenant_cannot_fill_the_disk, TenantBlock._measure, "stored += ", "stored *= "),
+        (test_a_tenant_cannot_fill_the_disk, TenantBlock._measure, "stored += sum", "stored *= sum"),
     ],
 )
 async def test_a_broken_defence_is_noticed(test: Any, function: Any, old: str, new: str, site: Site) -> None:

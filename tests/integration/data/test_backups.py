@@ -155,7 +155,7 @@ async def test_etcd(tmp_path: Path) -> None:
 
 
 post = App("post")
-letters = post.topic("letters", int, partitions=1)
+letters = post.topic("letters", int, partitions=1, key=lambda _: "in order")
 delivered = post.map("delivered", list[int])
 
 

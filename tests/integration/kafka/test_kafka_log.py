@@ -75,8 +75,11 @@ async def test_a_producer_that_does_not_hold_records_back_tears_appends(
     cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(Appender.SETTINGS, "linger.ms", 0)
-    await write(cluster, "torn")
-    assert len(batches(cluster, "torn")) > WRITERS * ROUNDS
+    for attempt in range(20):  # The producer's thread has to wake up in the middle of an append.
+        await write(cluster, topic := f"torn-{attempt}")
+        if min(batches(cluster, topic)) < TOGETHER:
+            return
+    pytest.fail("no append was torn")
 
 
 @pytest.mark.asyncio(loop_scope="module")

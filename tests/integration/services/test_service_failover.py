@@ -86,7 +86,8 @@ async def test_calls_go_elsewhere_when_a_node_cannot_be_reached(nodes: Nodes) ->
     """The directory still lists it, as it does until the lease of a dead node ends."""
     await nodes.ask(20)
     await nodes.place.listeners["b"].close()
-    answered = await nodes.ask(100)
+    # All at once: one by one, the balancer would never try a node that was slow before.
+    answered = Counter(await asyncio.gather(*(nodes.client.here() for _ in range(100))))
     assert set(answered) == {"a", "c"}
     assert answered.total() == 100
 

@@ -257,7 +257,7 @@ TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
         (TRAVELS, ledger._scope, "call.principal.identity", "0"),
         (RUNS, Runs.check_access, "tenant == who.tenant", "True"),
         (RUNS, Runs._is_there, "who is not None", "False"),
-        (RUNS, Run._attempt, "until, metadata,", "until, None,"),
+        (RUNS, Run._attempt, "  metadata,", "  None,"),
         (test_conditions_and_overridden_methods, Permissions._meets, "return False", "return True"),
     ],
 )

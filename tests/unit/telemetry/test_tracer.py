@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from itertools import takewhile
 from types import SimpleNamespace
 from typing import Any
 
@@ -115,7 +116,8 @@ def test_a_waterfall_shows_each_span_once_even_if_forged_ids_form_a_cycle() -> N
     ],
 )
 def test_nodes_from_before_tracing_and_new_ones_read_each_other(old: Any, added: dict[str, Any]) -> None:
-    fields = [(name, Any, getattr(old, name)) for name in old.__struct_fields__ if name not in added]
+    names = takewhile(lambda name: name not in added, old.__struct_fields__)
+    fields = [(name, Any, getattr(old, name)) for name in names]
     earlier = msgspec.defstruct("Earlier", fields, array_like=old.__struct_config__.array_like)
     read = msgspec.msgpack.decode(msgspec.msgpack.encode(msgspec.structs.replace(old, **added)), type=earlier)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(read), type=type(old)) == old
