@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ..coordination import CoordinationBlock
 from ..detection import DetectionBlock
 from ..membership import MembershipBlock
 from ..resilience import LimitBlock
-from ..runtime import Block, Declarations
+from ..runtime import Block, Declarations, NodeConfig, Ports
 from ..services import ServiceBlock
 from ..state import StateBlock
+from .tracing import TracingBlock
 
-__all__ = ["blocks_of", "blocks_of_edge"]
+__all__ = ["blocks_of", "blocks_of_process"]
+
+_AUTHENTICATORS = {"oidc", "api_keys", "client_ca", "login"}
 
 
 def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
@@ -45,8 +48,57 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
         yield ActorBlock
 
 
-def blocks_of_edge() -> tuple[type[Block], ...]:
-    """Return the blocks of an edge node, which is the only member of a cluster of its own."""
-    from ..edge.block import EdgeBlock
+def blocks_of_process(
+    app: Declarations, config: NodeConfig, ports: Ports, extra: Iterable[type[Block]], *, node: bool
+) -> Iterator[type[Block]]:
+    """Yield all blocks of a node or a caller: those of its app, `extra`, and those that its settings need."""
+    yield from _credentials(app, config, ports)
+    if config.tracing == "on":
+        yield TracingBlock
+    if config.edge:  # An edge is the only member of a cluster of its own.
+        from ..edge.block import EdgeBlock
 
-    return MembershipBlock, DetectionBlock, EdgeBlock, ServiceBlock
+        yield from (MembershipBlock, DetectionBlock, EdgeBlock, ServiceBlock)
+    else:
+        yield from blocks_of(app)
+    if node and config.edge_maps:
+        from ..edge.centre import CentreBlock
+
+        yield CentreBlock
+    yield from extra
+    yield from _access_control(app, config, node=node)
+    if node:
+        from ..detection.health import HealthBlock
+        from ..runtime.logs import LogBlock
+
+        yield from (LogBlock, HealthBlock)
+
+
+def _credentials(app: Declarations, config: NodeConfig, ports: Ports) -> Iterator[type[Block]]:
+    if "secrets" in app.features or config.secrets:
+        from ..security.secret_block import SecretBlock
+
+        yield SecretBlock
+    if ports.credentials is not None and ports.credentials.from_key:
+        from .tls import TlsBlock
+
+        yield TlsBlock
+    elif ports.credentials is not None:
+        from .certificates import CertificateBlock
+
+        yield CertificateBlock
+
+
+def _access_control(app: Declarations, config: NodeConfig, *, node: bool) -> Iterator[type[Block]]:
+    if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
+        from ..security.permission_block import PermissionBlock
+
+        yield PermissionBlock
+    if "exports" in app.features or config.tls_peers:
+        from ..security.exports import ExportBlock
+
+        yield ExportBlock
+    if "tenants" in app.features:
+        from ..security.tenant_block import TenantBlock
+
+        yield TenantBlock

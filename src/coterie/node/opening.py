@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -10,7 +10,7 @@ import msgspec
 
 from ..ports import Clock, Entropy
 from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
-from .blocks import blocks_of, blocks_of_edge
+from .blocks import blocks_of_process
 from .engines import (
     Opened,
     check_guarantees,
@@ -21,11 +21,8 @@ from .engines import (
     open_topics,
     open_wire,
 )
-from .tracing import TracingBlock
 
 __all__ = ["open_runtime"]
-
-_AUTHENTICATORS = {"oidc", "api_keys", "client_ca", "login"}
 
 
 @asynccontextmanager
@@ -54,31 +51,7 @@ async def open_runtime(
             from .splits import SplitBlock, with_splits
 
             ports, blocks = await with_splits(app, config, ports, stack), (SplitBlock, *blocks)
-        blocks = (*_own_blocks(app, config, node=node), *blocks)
-        if config.tracing == "on":
-            blocks = (TracingBlock, *blocks)
-        blocks = (*_tls_blocks(ports), *blocks)
-        if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
-            from ..security.permission_block import PermissionBlock
-
-            blocks += (PermissionBlock,)
-        if "secrets" in app.features or config.secrets:
-            from ..security.secret_block import SecretBlock
-
-            blocks = (SecretBlock, *blocks)
-        if "exports" in app.features or config.tls_peers:
-            from ..security.exports import ExportBlock
-
-            blocks += (ExportBlock,)
-        if "tenants" in app.features:
-            from ..security.tenant_block import TenantBlock
-
-            blocks += (TenantBlock,)
-        if node:
-            from ..detection.health import HealthBlock
-            from ..runtime.logs import LogBlock
-
-            blocks += (LogBlock, HealthBlock)
+        blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(
             app, config, ports, blocks, name=name, node=node, observers=observers, timeout_s=timeout_s
@@ -123,24 +96,3 @@ async def _open_ports(
     start = OfflineStart(app, config, entropy, connect)
     stack.push_async_callback(start.close)
     return build(**(await start.open())._asdict(), connected=None if start.opened else start.connected)
-
-
-def _own_blocks(app: Declarations, config: NodeConfig, *, node: bool) -> Iterator[type[Block]]:
-    yield from blocks_of_edge() if config.edge else blocks_of(app)
-    if node and config.edge_maps:
-        from ..edge.centre import CentreBlock
-
-        yield CentreBlock
-
-
-def _tls_blocks(ports: Ports) -> tuple[type[Block], ...]:
-    """Return the block that looks after the credentials, if there are any. It opens before all others."""
-    if ports.credentials is None:
-        return ()
-    if ports.credentials.from_key:
-        from .tls import TlsBlock
-
-        return (TlsBlock,)
-    from .certificates import CertificateBlock
-
-    return (CertificateBlock,)
