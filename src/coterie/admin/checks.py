@@ -118,6 +118,15 @@ CHECKS: Mapping[str, Check] = {
         "Once it expires, the other nodes refuse this one. Make sure that a node with the CA's file runs, "
         "or issue a new certificate.",
     ),
+    "edge_refused": Check(
+        "warning", "maps", "coterie edges TARGET",
+        "The edge keeps its changes on its own disk, and uploads them once you remove the cause.",
+    ),
+    "edge_credential": Check(
+        "warning", "security", "coterie edges TARGET",
+        "Without a valid credential it cannot sync, but it keeps its changes. Give it a new API key or "
+        "certificate with the same name while you can still reach it.",
+    ),
     "parked_workflows": Check(
         "warning", "workflows", "coterie workflows resume TARGET {0}",
         "A parked run neither continues nor undoes its steps until you resume it.",

@@ -12,6 +12,7 @@ import msgspec
 from ..coordination.inspect_jobs import JobState
 from ..coordination.inspect_locks import Queue, deadlocks
 from ..detection.health import DEATHS_S, RECENT_S, Health
+from ..edge.registry import EdgeRecord
 from ..membership import Member
 from ..membership.machine import MemberState
 from ..ports import Durability
@@ -36,6 +37,8 @@ _CLOCKS_S = 1.0
 _MIXED_S = 86400.0
 _HELD_S = 3600.0
 _IN_DOUBT_S = 60.0
+_EDGE_EXPIRY_S = 35 * 86400.0
+"""An edge without a warning can go offline for a month."""
 _CRASH_LOOP = 3
 _MAX_ALIKE = 5
 
@@ -78,6 +81,7 @@ class Facts:
     groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
     """Each group with its topic, and by how many events its lag grew between two looks."""
     replication: Replication | None = None
+    edges: list[EdgeRecord] = field(default_factory=list)
     unread: dict[str, str] = field(default_factory=dict)
     """What could not be read, and why."""
 
@@ -294,6 +298,15 @@ def _splits(facts: Facts) -> Iterator[Finding]:
                 yield finding("split_database", summary, split.name)
 
 
+def _edges(facts: Facts) -> Iterator[Finding]:
+    for edge in facts.edges:
+        if edge.problem:
+            yield finding("edge_refused", f"The edge {edge.name} cannot sync: {edge.problem}", edge.name)
+        if edge.expires is not None and abs(left_s := edge.expires - facts.now) < _EDGE_EXPIRY_S:
+            when = f"expires in {span(left_s)}" if left_s > 0 else f"expired {span(-left_s)} ago"
+            yield finding("edge_credential", f"The credential of the edge {edge.name} {when}", edge.name)
+
+
 def _indexes(facts: Facts) -> Iterator[Finding]:
     for each in facts.indexes:
         summary = f"The index {each.id} of the map {each.map} is {each.state}"
@@ -343,7 +356,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
-    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas),
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas, _edges),
     *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _indexes, _logs),
 )
 

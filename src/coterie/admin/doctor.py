@@ -24,6 +24,7 @@ from ..workflows import Runs, Status
 from ..workflows.history import Filter, find_runs
 from .cluster import TIMEOUT_S, ask_all, members_of
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
+from .edges import edges
 from .facts import NodeFacts
 from .indexes import indexes
 from .logs import errors
@@ -91,7 +92,7 @@ async def _nodes(runtime: Runtime, facts: Facts) -> None:
 
 
 async def _replicas(runtime: Runtime, facts: Facts) -> None:
-    facts.replication = await replication(runtime, count=False)
+    facts.replication, facts.edges = await asyncio.gather(replication(runtime, count=False), edges(runtime))
 
 
 async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:

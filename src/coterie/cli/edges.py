@@ -12,7 +12,7 @@ from ..admin.edges import edges
 from ..admin.text import span
 from ..edge.registry import EdgeRecord
 from .options import Command, as_json, engine_options, epilog, load, target, with_runtime
-from .output import echo, print_json, print_table
+from .output import echo, moment, print_json, print_table
 
 __all__ = ["command", "show_edges"]
 
@@ -45,13 +45,14 @@ def show_edges(found: Sequence[EdgeRecord]) -> None:
             if each.connected
             else (f"away {span(max(0, time.time() - each.seen_at))}", "yellow"),
             each.principal,
+            moment(each.expires) if each.expires else "",
             ", ".join(each.sync),
             f"{each.bytes_sent:,}",
             f"{each.bytes_received:,}",
         )
         for each in found
     ]
-    print_table(("edge", "state", "principal", "syncs", "bytes up", "bytes down"), rows)
+    print_table(("edge", "state", "principal", "expires", "syncs", "bytes up", "bytes down"), rows)
     for each in found:
         if each.problem:
             echo(f"warning: {each.name}: {each.problem}")

@@ -144,6 +144,7 @@ _NODE = (
     click.option(
         "--sync-every-s", type=float, metavar="SECONDS", help="How long an edge sleeps after a sync."
     ),
+    click.option("--local-services", metavar="NAMES", help="The services that an edge calls on itself."),
     click.option("--edge-token", metavar="TOKEN", help="An edge's API key (better: COTERIE_EDGE_TOKEN)."),
     click.option("--edge-ca", metavar="FILE", help="The roots by which an edge verifies the centre."),
     click.option("--edge-certificate", metavar="FILE", help="An edge's client certificate and its key."),

@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Collection
-from typing import Any, NoReturn, TypeVar
+import itertools
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from typing import Any, NoReturn, Self, TypeVar
 
+from ..context import Metadata
 from ..crdt import Delta, Dot, Entries, unpack
-from ..errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
+from ..errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    Outcome,
+    TooLarge,
+    Unavailable,
+    Unsupported,
+)
+from ..membership import Endpoint
 from ..ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
+from ..ports.wire import Failure
 from ..replication.access import quorum_s
 from ..replication.local import Row, State
 from ..replication.log import Mutator, ReplicaLog
@@ -16,9 +28,9 @@ from ..replication.maps import MergedMap
 from ..runtime import Operations, Runtime
 from .client import Edge
 from .disk import Disk, check_syncable
-from .protocol import ENTRY_BYTES, MAX_REQUEST_BYTES, Read, Request, Scan, Write
+from .protocol import ENTRY_BYTES, MAX_CALLS, MAX_REQUEST_BYTES, Invoke, Read, Request, Scan, Write
 
-__all__ = ["CentreOnly", "CentreStore", "EdgeAccess"]
+__all__ = ["CentreOnly", "CentreRoute", "CentreStore", "EdgeAccess"]
 
 T = TypeVar("T")
 
@@ -126,6 +138,56 @@ class EdgeAccess:
             log.listeners.remove(note)
 
 
+class CentreRoute(CentreOnly):
+    """The directory, the channels and the only channel of a `ServiceBinding` that calls the centre."""
+
+    def __init__(self, edge: Edge, services: Iterable[str]) -> None:
+        super().__init__("the centre's streaming methods")
+        self.serving: Mapping[str, Sequence[Endpoint]] = dict.fromkeys(
+            services, (Endpoint("centre", "centre"),)
+        )
+        self._edge = edge
+        self._ids = itertools.count()
+        self._room = asyncio.Semaphore(MAX_CALLS)
+
+    async def wait_changed(self) -> None:
+        await asyncio.Event().wait()
+
+    def __getitem__(self, address: str) -> Self:
+        return self
+
+    def within(self, session: object, address: str) -> Self:
+        return self
+
+    async def request(
+        self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
+    ) -> bytes:
+        sent, outcome = metadata or Metadata(), Outcome.NOT_APPLIED
+        if (who := sent.principal) is not None and who.kind != "node":
+            raise Unsupported(
+                f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
+                hint="if that is what you want, call within `with acting_as(None):`",
+            )
+        time, tenant = asyncio.get_running_loop().time, who.tenant if who else ""
+        try:
+            async with asyncio.timeout_at(until := time() + timeout_s), self._room:
+                left_s, outcome = max(until - time(), 0.001), Outcome.UNKNOWN
+                call = Invoke(
+                    next(self._ids), target, body, left_s, sent.idempotency_key, tenant, sent.traceparent
+                )
+                return await self._edge.connection().call(call)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the centre did not answer in {timeout_s:.3g} s", outcome=outcome
+            ) from None
+        except Unavailable as error:
+            if error.outcome is Outcome.UNKNOWN:
+                raise
+            # A refusal opens no circuit breaker, which would stay open after the edge has reconnected.
+            hint = "try again later; or run the service on the edge, with --local-services"
+            raise Failure(error.code, error.message, hint=hint, outcome=error.outcome, refused=True) from None
+
+
 class CentreStore(CentreOnly):
     """The part of a `Store` that one strong map needs for operations on single keys, and for scans."""
 
@@ -139,7 +201,7 @@ class CentreStore(CentreOnly):
         wait_s = quorum_s()
         try:
             async with asyncio.timeout(wait_s):
-                return await self._edge.ask(request, tp)
+                return await self._edge.connection().ask(request, tp)
         except TimeoutError:
             outcome = Outcome.UNKNOWN if isinstance(request, Write) else Outcome.NOT_APPLIED
             raise Unavailable(f"the centre did not answer in {wait_s:.3g} s", outcome=outcome) from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Hashable, Iterable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -13,15 +13,18 @@ from ..context import current
 from ..coordination.block import coordination_of
 from ..coordination.coordination import Coordination
 from ..coordination.schedule import Job, JobRunner, Tick
+from ..errors import InvalidConfiguration, Unsupported
 from ..replication.maps import MergedMap
 from ..runtime import Block, Runtime
 from ..runtime.declarations import Startable
+from ..services import ServiceBlock, ServiceSpec
+from ..services.contracts import Provider
 from ..state import StrongMap
 from ..state.catalog import Catalog
 from ..state.maps import MapBinding
 from ..state.transactions import Transactional
 from ..telemetry import Family, gauge
-from .bindings import CentreOnly, CentreStore, EdgeAccess
+from .bindings import CentreOnly, CentreRoute, CentreStore, EdgeAccess
 from .client import Edge
 from .disk import Disk
 from .protocol import Traffic
@@ -62,6 +65,7 @@ class EdgeBlock(Block):
             bindings[declared] = MapBinding(
                 store=store, prefix=store.prefix, entropy=runtime.ports.entropy, operations=runtime.operations
             )
+        self._route_calls()
         self._background.run("maintaining the edge's files", self._keep_maintaining)
         await self.edge.start()
 
@@ -79,15 +83,34 @@ class EdgeBlock(Block):
             if isinstance(declared, Hashable):
                 bindings.setdefault(declared, refusal)
 
-    async def prepare(self) -> None:
-        """Runs after the services have bound their clients, which include those of actors."""
-        app: Any = self.runtime.app
-        if "actors" in app.features:
-            from ..actors.spec import ActorSpec
+    def _actors(self) -> list[ServiceSpec]:
+        if "actors" not in self.runtime.app.features:
+            return []
+        from ..actors.spec import ActorSpec
 
-            for spec in app.declared(ActorSpec).values():
-                clients = (spec.service, *(each for each in app.tuned if each.service is spec.service))
-                self.runtime.bindings.update(dict.fromkeys(clients, CentreOnly("actors")))
+        return [each.service for each in self.runtime.app.declared(ActorSpec).values()]
+
+    def _route_calls(self) -> None:
+        """Lead the clients of services and actors to the centre."""
+        app = self.runtime.block(ServiceBlock).app
+        local = set(self.runtime.config.local_services.replace(",", " ").split())
+        services = app.services.keys() - {each.name for each in self._actors()}
+        if unknown := local - services:
+            hint = f"there are: {', '.join(sorted(services)) or 'none'}"
+            raise InvalidConfiguration(f"local_services: the app has no service {min(unknown)!r}", hint=hint)
+        route = CentreRoute(self.edge, sorted({*app.services, *app.clients} - local))
+        self.runtime.bindings.update({(Provider, name): route for name in route.serving})
+
+    def _refuse_messages(self) -> None:
+        """Actors live in the centre, so the edge's own callers cannot reach any here."""
+
+        def refuse(*_: object) -> NoReturn:
+            raise Unsupported("an edge node hosts no actors", hint="call the centre instead")
+
+        if (dispatcher := self.runtime.block(ServiceBlock).dispatcher) is not None:
+            for actor in self._actors():
+                for method in actor.methods.values():
+                    dispatcher.delegate(method, refuse, refuse)
 
     async def _keep_maintaining(self) -> None:
         while True:
@@ -95,6 +118,7 @@ class EdgeBlock(Block):
             await self._disk.maintain()
 
     async def run(self) -> None:
+        self._refuse_messages()
         for job in self.runtime.app.declared(Job).values():
             function: object = job.function
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from ..background import Background
@@ -19,12 +20,15 @@ from ..telemetry import Family
 from .disk import check_syncable
 from .feeds import Feeds
 from .protocol import Traffic
+from .quotas import Throttle
 from .registry import EdgeRecord, Registry
 from .session import Session
 
 __all__ = ["CentreBlock"]
 
-MAX_PER_PRINCIPAL = 32
+MAX_PER_PRINCIPAL = 8
+_SEARCH_KEY_S = 3e-7
+"""About how long `Table.written_by` takes for each key."""
 _MAX_UNSAVED = 20_000
 
 
@@ -50,6 +54,10 @@ class CentreBlock(Block):
         }
         self.registry: Registry = Registry(runtime)
         self.traffic: Traffic = Traffic()
+        self.throttles: defaultdict[tuple[str, ...], Throttle] = defaultdict(
+            partial(Throttle, runtime.ports.clock.monotonic)
+        )
+        """By identity. They outlive connections, so that reconnecting gains nothing."""
         self._sessions: dict[Session, Callable[[], None]] = {}
         self._per_principal = Counter[str]()
         self._feeds: dict[str, Feeds] = {}
@@ -58,15 +66,16 @@ class CentreBlock(Block):
         self._serving = False
         runtime.control.answer("edges", lambda: [each.record for each in self._sessions if each.record.name])
 
-    @contextmanager
-    def admit(
-        self, who: Principal | None, end: Callable[[], None], limit: int
-    ) -> Generator[Session, None, None]:
-        """Make room for one of at most `limit` edges. `end` is called when the node shuts down."""
-        session = Session(self, who)
-        principal = session.record.principal
+    def check_serving(self) -> None:
+        """Raise `Unavailable` unless the node takes new work."""
         if not self._serving:
             raise Unavailable("the node is starting or shutting down", outcome=Outcome.NOT_APPLIED)
+
+    @contextmanager
+    def admit(self, session: Session, end: Callable[[], None], limit: int) -> Generator[None, None, None]:
+        """Make room for one of at most `limit` edges. `end` is called when the node shuts down."""
+        who, principal = session.who, session.record.principal
+        self.check_serving()
         if len(self._sessions) >= limit:
             raise Overloaded(
                 f"{limit} edges are connected, which is the limit", hint="raise [gateway] max_edges"
@@ -78,7 +87,7 @@ class CentreBlock(Block):
         self._sessions[session] = end
         self._per_principal[principal] += 1
         try:
-            yield session
+            yield
         finally:
             del self._sessions[session]
             self._per_principal[principal] -= 1
@@ -93,7 +102,22 @@ class CentreBlock(Block):
             raise Unavailable(f"{self.runtime.name} is still catching up with its peers")
         if name not in self._feeds:
             self._feeds[name] = Feeds(sync.log(name), sync)
+            sync.log(name).on_overlap = partial(self._charge_search, name)
         return self._feeds[name]
+
+    def _charge_search(self, name: str, writers: set[int]) -> None:
+        """An edge that sends the same dots to two nodes causes work outside of its requests."""
+        for identity in filter(None, set(map(self.registry.owner, writers))):
+            self.throttles[identity].charge(len(self._feeds[name].log.table) * _SEARCH_KEY_S)
+
+    async def stored_bytes(self, who: Principal) -> int:
+        """Return about how much memory the entries take that `who` has uploaded, through whichever node."""
+        total = 0
+        for name in self.merged:
+            usage = await self.feeds(name).usage.by_writer()
+            writers = await self.registry.writers_of(who, usage.keys())
+            total += sum(usage[each] for each in writers)
+        return total
 
     def remember(self, session: Session) -> None:
         """Save the record of an edge soon. Only reports use it, so no sync waits for the Store."""
@@ -117,18 +141,30 @@ class CentreBlock(Block):
     async def _keep_sweeping(self) -> None:
         while True:
             await asyncio.sleep(86400)
+            connected = {each.who.identity for each in self._sessions if each.who}
+            for identity in self.throttles.keys() - connected:
+                del self.throttles[identity]
             await self.registry.sweep()
 
     async def retire(self) -> None:
+        """Send the edges to other nodes, except those that wait for calls."""
+        self._serving = False
+        for session, end in self._sessions.items():
+            if not session.calls:
+                end()
+
+    async def drain(self, timeout_s: float) -> None:
+        if calls := [call for each in self._sessions for call in each.calls]:
+            await asyncio.wait(calls, timeout=timeout_s)
+        await self.leave()
+
+    async def leave(self) -> None:
         self._serving = False
         for end in self._sessions.values():
             end()
 
-    async def leave(self) -> None:
-        await self.retire()
-
     async def close(self) -> None:
-        await self.retire()
+        await self.leave()
         await self._background.stop()
 
     def status(self) -> Mapping[str, Any]:

@@ -8,7 +8,7 @@ import math
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -22,12 +22,21 @@ from ..runtime import Runtime
 from .connection import Connection
 from .copy import Copy
 from .disk import Disk
-from .protocol import HEARTBEAT_S, Exchange, Hello, Park, Ping, Request, Resume, Subscribed, Traffic, Welcome
+from .protocol import (
+    HEARTBEAT_S,
+    Exchange,
+    Hello,
+    Park,
+    Ping,
+    Resume,
+    Subscribed,
+    Traffic,
+    Welcome,
+    printable,
+)
 from .websocket import dial
 
 __all__ = ["Edge", "EdgeStatus", "this_edge"]
-
-T = TypeVar("T")
 
 _log = logging.getLogger("coterie.edge")
 _START_S = 2.0
@@ -138,18 +147,21 @@ class Edge:
                 await self.sync(timeout_s=3)
                 if self._disk.has_written:
                     park = Park(self._disk.writer, self._runtime.ports.entropy.secret(16))
-                    await self.ask(park, bool)
+                    await self.connection().ask(park, bool)
                     await self._disk.park(park)
 
-    async def ask(self, request: Request, tp: type[T]) -> T:
-        """Send a request to the centre. Raises `Unavailable` at once while the edge is offline."""
+    def connection(self) -> Connection:
+        """Return the connection to the centre. Raises `Unavailable` while the edge is offline."""
         if self._connection is None:
+            reason = self._problem or (
+                "it is connecting" if self._task and not self._finished else "it is asleep"
+            )
             raise Unavailable(
-                f"strong maps are in the centre, and this edge is offline: {self._problem or 'it is asleep'}",
+                f"that needs the centre, and this edge is offline: {reason}",
                 hint="try again later, or use an eventual map",
                 outcome=Outcome.NOT_APPLIED,
             )
-        return await self._connection.ask(request, tp)
+        return self._connection
 
     async def _until(self, done: Callable[[], bool], timeout_s: float) -> bool:
         with suppress(TimeoutError):
@@ -160,6 +172,7 @@ class Edge:
 
     def _report(self, problem: str) -> None:
         """Log a problem when it is new, and wake whoever waits for a sync."""
+        problem = printable(problem, 1000)
         if problem != self._problem and self._repeats.admit(problem, self._runtime.ports.clock.monotonic()):
             _log.warning(
                 "%s",
@@ -178,9 +191,9 @@ class Edge:
             try:
                 await self._connect(urls[index % len(urls)])
                 pause_s = config.sync_every_s
-            except CoterieError as error:
+            except Exception as error:  # noqa: BLE001 - after a senseless answer, try the next URL too
                 index, self._failures = index + 1, self._failures + 1
-                self._report(str(error))
+                self._report(str(error) if isinstance(error, CoterieError) else repr(error))
                 longest_s = max(min(self._failures / 2, _LONGEST_PAUSE_S), config.sync_every_s)
                 pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
                 pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
@@ -217,7 +230,8 @@ class Edge:
         except Conflict:
             self._give_up_at = min(self._give_up_at, now + PATIENCE_S)
             raise
-        self._connection, self._centre, self._give_up_at = connection, welcome.node, math.inf
+        self._connection, self._centre, self._give_up_at = connection, printable(welcome.node, 64), math.inf
+        disk.clock.follow(welcome.time_s)
         self._refusals.clear()  # This node may have other rules.
         parked, disk.parked = disk.parked, None
         if parked is not None and await connection.ask(Resume(parked.writer, parked.token), bool):

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from ..crdt import EMPTY, Entries
-from ..errors import CoterieError, Outcome, TooLarge, Unavailable
+from ..crdt import EMPTY, Entries, paths
+from ..errors import CoterieError, Outcome, ProtocolError, Unavailable
+from ..replication.uploads import Patch
+from ..services.registry import ErrorRegistry
 from .copy import Copy
 from .protocol import (
     CHANGED,
     MAX_RANGES,
     MAX_REPLY_BYTES,
     MAX_REQUEST_BYTES,
+    RETURNED,
     SILENCE_S,
     Changes,
     Compare,
@@ -20,9 +24,11 @@ from .protocol import (
     Failure,
     Fetch,
     Fetched,
+    Invoke,
     Link,
     Range,
     Request,
+    Returned,
     Traffic,
     decode,
     encode,
@@ -44,6 +50,7 @@ class Connection:
         self._answered.set()
         self._reply = b""
         self._broken = ""
+        self._calls: dict[int, asyncio.Future[Returned | None]] = {}
 
     async def listen(self) -> None:
         """Receive messages until the connection breaks."""
@@ -53,6 +60,9 @@ class Connection:
                 self._traffic.received += len(message)
                 if message == CHANGED:
                     self._changed.set()
+                elif message.startswith(RETURNED):
+                    returned: Returned = decode(message[1:], Returned, MAX_REPLY_BYTES)
+                    self._end_call(returned.id, returned)
                 else:
                     self._reply = message
                     self._answered.set()
@@ -65,6 +75,26 @@ class Connection:
         self._broken = self._broken or reason
         self._answered.set()
         self._changed.set()
+        for id_ in self._calls:
+            self._end_call(id_, None)
+
+    def _end_call(self, id_: int, returned: Returned | None) -> None:
+        if id_ in self._calls and not self._calls[id_].done():
+            self._calls[id_].set_result(returned)
+
+    async def call(self, request: Invoke) -> bytes:
+        """Return the result of a call. Raises the wire's `Failure`, and what `ask` does."""
+        ended = self._calls[request.id] = asyncio.get_running_loop().create_future()
+        try:
+            await self.ask(request, bool)
+            returned: Returned | None = await ended
+        finally:
+            del self._calls[request.id]
+        if returned is None:
+            raise Unavailable(self._broken)
+        if returned.failure is not None:
+            raise returned.failure.received()
+        return returned.body
 
     async def _wait(self, timeout_s: float) -> None:
         try:
@@ -75,8 +105,7 @@ class Connection:
 
     async def ask(self, request: Request, tp: type[T]) -> T:
         """Return the centre's answer. Raises its error, or `Unavailable` with the true outcome."""
-        if len(message := encode(request)) > MAX_REQUEST_BYTES:
-            raise TooLarge(f"a request to the centre has more than {MAX_REQUEST_BYTES:,} bytes")
+        message = encode(request, MAX_REQUEST_BYTES)
         async with self._turn:
             await self._wait(SILENCE_S)  # The answer to a cancelled request may still be on its way.
             if self._broken:
@@ -88,7 +117,7 @@ class Connection:
         result: T
         failure, result = decode(reply, answer, MAX_REPLY_BYTES)
         if failure is not None:
-            raise failure.error()
+            raise ErrorRegistry().from_failure(failure.received())
         return result
 
     async def _round_trip(self, message: bytes) -> bytes:
@@ -119,6 +148,7 @@ class Connection:
             page = await self.ask(
                 Fetch(copy.log.name, ranges, [digests.by_key[key] for key in keys]), Fetched
             )
+            _check_download(copy, page.keys)
             mirrors = {
                 keys[index]: EMPTY for index in page.outdated if not page.next or keys[index] < page.next
             }
@@ -132,6 +162,17 @@ class Connection:
     async def exchange(self, copy: Copy, request: Exchange) -> bool:
         """Upload what `request` holds, and take in the centre's changes. Return what `Copy.rebase` does."""
         changes = await self.ask(request, Changes)
+        _check_download(copy, changes.patches)
         if request.patches or changes.patches:
             await copy.save(changes.horizon)
         return await copy.receive(request.patches + changes.patches, changes.numbers)
+
+
+def _check_download(copy: Copy, patches: Iterable[Patch]) -> None:
+    """Keep malformed entries off the disk. They would also break every later sync with a sound centre."""
+    prefixes = tuple(copy.scope.prefixes)
+    for patch in patches:
+        if not patch.key.startswith(prefixes) or len({each[:3] for each in patch.added}) < len(patch.added):
+            raise ProtocolError("the centre sent an entry twice, or one that the edge does not subscribe to")
+        for path, _, _, content in patch.added:
+            paths.check(path, content)

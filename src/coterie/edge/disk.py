@@ -11,6 +11,7 @@ from ..crdt import Kind
 from ..crdt.sequences import Ordered
 from ..errors import InvalidConfiguration, Unsupported
 from ..replication.maps import MergedMap
+from ..replication.skew import CheckedClock
 from ..replication.storage import Storage
 from ..runtime import Runtime
 from ..runtime.edges import parse_sync
@@ -25,11 +26,9 @@ _read_parked = record_decoder(Park, "the parked writer of an edge")
 
 def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
     """Raise `Unsupported` unless edges can use this map."""
-    if mapping.per_tenant:
-        reason, hint = "is kept per tenant", "use a shared map with a prefix and a rule for each tenant"
-    elif isinstance(mapping, StrongMap):
+    if isinstance(mapping, StrongMap):
         return
-    elif mapping.consistency == "causal":
+    if mapping.consistency == "causal":
         reason, hint = (
             "is causal, and an edge would miss the causes outside its prefixes",
             "use an eventual map",
@@ -58,9 +57,13 @@ class Disk:
                 hint = f"there are: {', '.join(maps) or 'none'}; strong maps need no --sync"
                 raise InvalidConfiguration(f"sync: the app declares no eventual map {name!r}", hint=hint)
             check_syncable(maps[name])
+            if maps[name].per_tenant and not all("/" in each for each in self._subscribed[name]):
+                hint = f"start each prefix with the tenant: --sync {name}=TENANT/"
+                raise InvalidConfiguration(f"sync: the map {name!r} is kept per tenant", hint=hint)
         directory = runtime.config.edge_directory(runtime.app.name)
         families = {name: each.encrypt for name, each in maps.items()}
-        self.storage: Storage = Storage(directory, families, entropy=ports.entropy, now=ports.clock.time)
+        self.clock: CheckedClock = CheckedClock(ports.clock)
+        self.storage: Storage = Storage(directory, families, entropy=ports.entropy, now=self.clock.now)
         self.copies: dict[str, Copy] = {}
         self.writer: int = FIRST_WRITER + self.storage.new_writer()
         self.parked: Park | None = None

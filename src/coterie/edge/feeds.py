@@ -23,6 +23,7 @@ from .protocol import (
     Fetched,
     Horizon,
 )
+from .quotas import Usage
 from .ranges import Digests
 
 __all__ = ["Feed", "Feeds"]
@@ -38,6 +39,7 @@ class Feeds:
         self._revision = 0
         self._horizon: Horizon = {}
         self.log: ReplicaLog = log
+        self.usage: Usage = Usage(log)
         self._before = log.table.copy()
         self._by_prefix: dict[str, dict[Feed, None]] = {}
         self._lengths = Counter[int]()
@@ -69,9 +71,11 @@ class Feeds:
         for stored in keys:
             key, before = stored.partition("/")[2], self._before.entries(stored)
             self._before.set(stored, self.log.get(stored))
+            self.usage.note(stored, before)
             for length in self._lengths:
                 for feed in self._by_prefix.get(key[:length], ()):
                     feed.note(key, before)
+        self.usage.count()
 
 
 class Feed:

@@ -1,8 +1,8 @@
 """What an edge and a centre node say to each other. No I/O.
 
-The edge sends one request at a time, and the centre answers it. The only message that the centre sends by
-itself is empty, and means that subscribed keys have changed. Any other message is one byte that says whether
-the rest is deflated, followed by a msgpack array.
+The edge sends one request at a time, and the centre answers it. A message is one byte that says whether
+the rest is deflated, followed by a msgpack array. The centre also sends two messages by itself: `CHANGED`,
+and `RETURNED` followed by the end of a call. So a slow method delays neither other calls nor the sync.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import Annotated, Any, Protocol, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from .. import errors
-from ..errors import CoterieError, Outcome, ProtocolError, TooLarge
+from ..errors import Outcome, ProtocolError, RemoteError, TooLarge
+from ..ports import wire
 from ..replication.uploads import Patch
+from ..resilience.keys import MAX_KEY
 from ..telemetry import Family, counters, gauge
 
 __all__ = [
@@ -25,11 +26,13 @@ __all__ = [
     "ENTRY_BYTES",
     "FIRST_WRITER",
     "HEARTBEAT_S",
+    "MAX_CALLS",
     "MAX_FOLLOWED",
     "MAX_RANGES",
     "MAX_REPLY_BYTES",
     "MAX_REQUEST_BYTES",
     "MAX_SPANS",
+    "RETURNED",
     "SILENCE_S",
     "Changes",
     "Compare",
@@ -39,6 +42,7 @@ __all__ = [
     "Fetched",
     "Hello",
     "Horizon",
+    "Invoke",
     "Link",
     "Park",
     "Ping",
@@ -46,6 +50,7 @@ __all__ = [
     "Read",
     "Request",
     "Resume",
+    "Returned",
     "Scan",
     "Subscribed",
     "Traffic",
@@ -53,6 +58,7 @@ __all__ = [
     "Write",
     "decode",
     "encode",
+    "printable",
 ]
 
 FIRST_WRITER = 2**62
@@ -70,12 +76,14 @@ HEARTBEAT_S = 25.0
 """How often an idle edge sends a request. Proxies often close a connection after 30 or 60 silent seconds."""
 SILENCE_S = 60.0
 """How long an edge waits for an answer. The centre waits twice as long for the next request."""
-CHANGED = b""
+MAX_CALLS = 16
+"""How many calls an edge has under way. Further ones wait."""
+CHANGED, RETURNED = b"", b"\2"
 
 Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
 Writer: TypeAlias = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 EdgeWriter: TypeAlias = Annotated[int, Meta(ge=FIRST_WRITER, le=2**63 - 1)]
-Key: TypeAlias = Annotated[str, Meta(max_length=1024)]
+Key: TypeAlias = Annotated[str, Meta(max_length=2048)]
 Followed: TypeAlias = Annotated[list[Writer], Meta(max_length=MAX_FOLLOWED)]
 """Writers whose numbers the edge needs. The rest of the centre's version vector never travels."""
 Horizon: TypeAlias = dict[Writer, int]
@@ -136,6 +144,7 @@ class Welcome(Message, frozen=True):
     node: str
     numbers: dict[str, list[int]]
     horizons: dict[str, Horizon]
+    time_s: Annotated[int, Meta(ge=0, le=2**37)]
 
 
 class Ping(Message, frozen=True, tag=0):
@@ -218,7 +227,19 @@ class Write(Message, frozen=True, tag=9):
     expect: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None
 
 
-Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write
+class Invoke(Message, frozen=True, tag=10):
+    """Starts a call of a service or an actor. `Returned` ends it."""
+
+    id: Number
+    target: Key
+    body: bytes
+    timeout_s: Annotated[float, Meta(gt=0)]
+    idempotency_key: Annotated[str, Meta(max_length=MAX_KEY, pattern=r"^[^\x00-\x1f]+\Z")] | None = None
+    tenant: Key = ""
+    traceparent: Key | None = None
+
+
+Request: TypeAlias = Hello | Ping | Compare | Fetch | Exchange | Park | Resume | Read | Scan | Write | Invoke
 
 
 class Failure(Message, frozen=True):
@@ -226,19 +247,41 @@ class Failure(Message, frozen=True):
 
     code: str
     message: str
-    hint: str | None
-    outcome: Outcome
+    hint: str = ""
+    outcome: Outcome = Outcome.UNKNOWN
+    detail: bytes = b""
+    refused: bool = False
 
-    def error(self) -> CoterieError:
-        """Return the exception to raise."""
-        kinds = (each for each in vars(errors).values() if getattr(each, "code", None) == self.code)
-        kind: type[CoterieError] = next(kinds, CoterieError)
-        return kind(self.message, hint=self.hint, outcome=self.outcome)
+    @classmethod
+    def of(cls, error: wire.Failure) -> Failure:
+        """Return what an edge may know of an error. An undeclared one may hold secrets."""
+        if error.code == RemoteError.code:
+            return cls(error.code, "an internal error of the centre; its log has the details")
+        return cls(error.code, error.message, error.hint, error.outcome, error.detail, error.refused)
+
+    def received(self) -> wire.Failure:
+        """Reverse `of`."""
+        return wire.Failure(**msgspec.structs.asdict(self))
 
 
-def encode(message: object) -> bytes:
-    """Encode a message, and compress it if that makes it shorter."""
+class Returned(Message, frozen=True):
+    """The error or the encoded result of a call."""
+
+    id: int
+    failure: Failure | None
+    body: bytes = b""
+
+
+def printable(text: str, limit: int) -> str:
+    """Return text from the other side in a form that is safe for logs and terminals."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:limit])
+
+
+def encode(message: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
+    """Encode a message, and compress it if that makes it shorter. Raises `TooLarge`."""
     plain = msgspec.msgpack.encode(message)
+    if len(plain) >= max_bytes:
+        raise TooLarge(f"a message between an edge and the centre must have fewer than {max_bytes:,} bytes")
     deflated = zlib.compress(plain, wbits=-15) if len(plain) > 48 else plain
     return b"\1" + deflated if len(deflated) < len(plain) else b"\0" + plain
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hmac
+from collections import defaultdict
+from collections.abc import Set
 from contextlib import suppress
 
 import msgspec
@@ -19,6 +21,7 @@ __all__ = ["EdgeRecord", "Registry"]
 
 MAX_RECORDS = 10_000
 """How many writers and edge names one principal may ever register."""
+_MAX_LOOKUPS = 20
 _FORGET_AFTER_S = 90 * 86400.0
 
 
@@ -35,6 +38,8 @@ class EdgeRecord(msgspec.Struct):
     bytes_received: int
     problem: str
     connected: bool
+    expires: float | None = None
+    """When its API key or client certificate expires, in seconds since 1970."""
 
 
 class _Owner(msgspec.Struct, frozen=True, array_like=True):
@@ -58,6 +63,26 @@ class Registry:
         self._ports, self._store = runtime.ports, runtime.ports.store
         self._prefix = f"{runtime.app.name}/edge/"
         self._owners: dict[int, tuple[str, ...]] = {}
+        self._unowned: set[int] = set()  # Their data was imported from another cluster.
+        self._writers = defaultdict[tuple[str, ...], set[int]](set)
+
+    def owner(self, writer: int) -> tuple[str, ...] | None:
+        """Return the identity that a writer belongs to, if this node has looked it up."""
+        return self._owners.get(writer)
+
+    async def writers_of(self, who: Principal, among: Set[int]) -> set[int]:
+        """Return the writers of `who`, including all that are `among` the given ones."""
+        prefix = f"{self._prefix}writer/"
+        unknown = sorted(among - self._owners.keys() - self._unowned)
+        for start in [""] if len(unknown) > _MAX_LOOKUPS else map(str, unknown):
+            for entry in await read_all(self._store, prefix + start):
+                self._learn(int(entry.key.removeprefix(prefix)), entry.value)
+        self._unowned.update(each for each in unknown if each not in self._owners)
+        return self._writers[who.identity]
+
+    def _learn(self, writer: int, stored: bytes) -> None:
+        identity = self._owners[writer] = _read_owner(stored).identity
+        self._writers[identity].add(writer)
 
     async def _create(self, key: str, value: bytes, who: Principal | None) -> bytes:
         """Write `key` unless it exists, charge that to `who`, and return its value."""
@@ -84,7 +109,7 @@ class Registry:
             stored = await self._create(
                 f"{self._prefix}writer/{writer}", _encode(_Owner(_identity(who))), who
             )
-            self._owners[writer] = _read_owner(stored).identity
+            self._learn(writer, stored)
         if who is not None and self._owners[writer] != who.identity:
             raise PermissionDenied(
                 f"{who} may not upload the changes of another principal",

@@ -3,108 +3,141 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Awaitable, Coroutine
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..background import cancel_and_wait
 from ..context import CURRENT, Call, Metadata, Principal
-from ..crdt import Entries, Kind, paths
 from ..errors import (
     Conflict,
     CorruptData,
     CoterieError,
     InvalidArgument,
     InvalidConfiguration,
+    Outcome,
+    Overloaded,
     PermissionDenied,
     ProtocolError,
-    Unsupported,
+    TooLarge,
 )
-from ..ports.store import Entry, Page
-from ..replication.maps import MAX_KEY_BYTES
+from ..ports.wire import to_failure
+from ..replication.block import ReplicationBlock
 from ..replication.uploads import Patch, Upload
-from ..runtime.rules import Action
+from ..runtime.tenancy import Budgets, tenant_of
 from ..security.permission_block import describe
-from ..security.permissions import Permissions
-from ..state import StrongMap
-from ..state.deadlines import deadline_of
-from . import protocol
+from ..services import ServiceBlock
+from . import protocol, relay
+from .checks import admit, check_kind, check_upload, check_value, served, within_tenant
 from .feeds import Feed
-from .protocol import Changes, Exchange, Failure, Hello, Link, Read, Scan, Welcome, Write
+from .protocol import (
+    Changes,
+    Exchange,
+    Failure,
+    Hello,
+    Invoke,
+    Link,
+    Read,
+    Returned,
+    Scan,
+    Welcome,
+    Write,
+    printable,
+)
+from .quotas import sizes
 from .registry import EdgeRecord
 
 if TYPE_CHECKING:
     from .centre import CentreBlock
 
-__all__ = ["Session"]
+__all__ = ["Limits", "Session"]
 
-T = TypeVar("T")
-
-MAX_VALUE_BYTES = 8 * 1024 * 1024
-"""A key must fit into one message between centre nodes."""
 _HELLO_S = 15.0
-_PAGE_KEYS = 50
-"""Of a strong map. A value has at most 1 MiB, so a page fits into a reply."""
+_DISCARD = "or undo the change with this_edge().discard()"
+
+
+class Limits(Protocol):
+    """The settings of the gateway that apply to edges."""
+
+    @property
+    def max_edges(self) -> int: ...
+    @property
+    def max_edge_bytes(self) -> int: ...
+    @property
+    def max_body_bytes(self) -> int: ...
+    @property
+    def max_timeout_s(self) -> float: ...
 
 
 class Session:
     """`who` is None for an edge that has the rights of the app itself."""
 
-    def __init__(self, centre: CentreBlock, who: Principal | None) -> None:
+    def __init__(self, centre: CentreBlock, who: Principal | None, link: Link, limits: Limits) -> None:
         self.who: Principal | None = who
         self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
-        self._centre, self._runtime = centre, centre.runtime
+        self.calls: dict[asyncio.Task[None], None] = {}
+        self._centre, self._runtime, self._link, self._limits = centre, centre.runtime, link, limits
+        self._throttle = None if who is None else centre.throttles[who.identity]
         self._feeds: dict[str, Feed] = {}
         self._subscriptions = ExitStack()
         self._changed, self._turn = asyncio.Event(), asyncio.Lock()
         self._nudged = False
+        self._refusals: dict[str, str] = {}  # By map.
 
-    async def serve(self, link: Link) -> None:
+    async def serve(self) -> None:
         """Answer requests until the edge leaves, falls silent, or breaks the protocol."""
         token = CURRENT.set(
             Call(self._runtime.name, self._runtime.bindings, None, Metadata(principal=self.who))
         )
-        nudging = asyncio.create_task(self._keep_nudging(link))
+        nudging = asyncio.create_task(self._keep_nudging())
         try:
             with self._subscriptions, suppress(TimeoutError, CoterieError):
                 while True:
                     async with asyncio.timeout(2 * protocol.SILENCE_S if self.record.name else _HELLO_S):
-                        message = await link.receive()
+                        message = await self._link.receive()
+                    async with asyncio.timeout(2 * protocol.SILENCE_S):
+                        while self._throttle and (pause_s := self._throttle.pause_s):  # noqa: ASYNC110
+                            await asyncio.sleep(pause_s + 0.001)
                         async with self._turn:
-                            await self._respond(link, message)
+                            await self._metered(self._respond(message))
         finally:
             CURRENT.reset(token)
-            await cancel_and_wait([nudging])
+            await cancel_and_wait([nudging, *self.calls])
 
-    async def _keep_nudging(self, link: Link) -> None:
+    def _metered(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
+        return work if self._throttle is None else self._throttle.metered(work)
+
+    async def _keep_nudging(self) -> None:
         while await self._changed.wait():
             async with self._turn:
                 self._changed.clear()
                 if not self._nudged and any(feed.behind for feed in self._feeds.values()):
                     self._nudged = True
-                    await link.send(protocol.CHANGED)
+                    await self._send(protocol.CHANGED)
 
-    async def _respond(self, link: Link, message: bytes) -> None:
-        record, request, failure, result = self.record, None, None, None
+    async def _send(self, message: bytes) -> None:
+        self.record.bytes_received += len(message)
+        self._centre.traffic.sent += len(message)
+        await self._link.send(message)
+
+    async def _respond(self, message: bytes) -> None:
+        record, request = self.record, None
         record.seen_at = self._runtime.ports.clock.time()
+        record.bytes_sent += len(message)
+        self._centre.traffic.received += len(message)
         try:
             request = protocol.decode(message, protocol.Request, protocol.MAX_REQUEST_BYTES)
-            result = await self._answer(request)
+            reply = protocol.encode((None, await self._answer(request)))
         except CoterieError as error:
-            failure = Failure(error.code, error.message, error.hint, error.outcome)
-            if not isinstance(request, Read | Scan | Write):
-                record.problem = ascii(error.message[:300])[
-                    1:-1
-                ]  # It may quote the edge, and goes to terminals.
-        reply = protocol.encode((failure, result))
-        record.bytes_sent += len(message)
-        record.bytes_received += len(reply)
-        self._centre.traffic.received += len(message)
-        self._centre.traffic.sent += len(reply)
-        await link.send(reply)
-        if failure and (request is None or not record.name or failure.code == ProtocolError.code):
-            raise failure.error()
+            if isinstance(request, Exchange) and request.map in self._feeds:
+                record.problem = self._refusals[request.map] = printable(error.message, 300)
+            await self._send(protocol.encode((Failure.of(to_failure(error)), None)))
+            if request is None or not record.name or isinstance(error, ProtocolError):
+                raise
+        else:
+            await self._send(reply)
 
     async def _answer(self, request: protocol.Request) -> object:
         if isinstance(request, Hello) == bool(self.record.name):
@@ -113,38 +146,37 @@ class Session:
             case Hello():
                 return self._greet(request)
             case protocol.Compare():
-                return await _served(self._feeds, request.map).compare(request)
+                return await served(self._feeds, request.map).compare(request)
             case protocol.Fetch():
-                return await _served(self._feeds, request.map).fetch(request)
+                return await served(self._feeds, request.map).fetch(request)
             case Exchange():
-                return await self._exchange(_served(self._feeds, request.map), request)
+                return await self._exchange(served(self._feeds, request.map), request)
             case protocol.Park():
-                tokens = (
+                old, new = (
                     (request.token, b"") if isinstance(request, protocol.Resume) else (b"", request.token)
                 )
-                return await self._centre.registry.swap_token(request.writer, self.who, *tokens)
-            case Read() | Scan():
-                return await self._read(_served(self._centre.strong, request.map), request)
+                return await self._centre.registry.swap_token(request.writer, self.who, old, new)
+            case Read():
+                return await relay.read(served(self._centre.strong, request.map), request)
+            case Scan():
+                return await relay.scan(served(self._centre.strong, request.map), request)
             case Write():
-                return await self._write(_served(self._centre.strong, request.map), request)
-            case _:
-                return True
-
-    def _admit(self, action: Action, name: str) -> None:
-        """Raise `PermissionDenied` unless a rule opens the map. For the app's own code, no rule means yes."""
-        if self.who is not None:
-            self._runtime.bindings[Permissions].check(self.who, action, name)
+                return await relay.write(served(self._centre.strong, request.map), request)
+            case Invoke():
+                self._start_call(request)
+        return True
 
     def _greet(self, hello: Hello) -> Welcome:
         centre, runtime, numbers = self._centre, self._runtime, {}
         if hello.app != runtime.app.name:
             raise InvalidConfiguration(f"the centre runs the app {runtime.app.name!r}, not {hello.app!r}")
         for name, wanted in hello.maps.items():
-            ours = _served(centre.merged, name).kind.description
-            self._admit("read", name)
-            for prefix in wanted.prefixes:
-                runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
-            _check_kind(name, ours, wanted.kind)
+            mapping = served(centre.merged, name)
+            admit("read", name)
+            for each in wanted.prefixes:
+                with within_tenant(mapping, each) as prefix:
+                    runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
+            check_kind(name, mapping.kind.description, wanted.kind)
             feeds = centre.feeds(name)
             if not feeds.log.seen.dominates(wanted.horizon):
                 raise Conflict(
@@ -155,106 +187,99 @@ class Session:
             self._subscriptions.callback(feeds.remove, feed)
             numbers[name] = list(feed.numbers(wanted.follow).values())
             self.record.sync += [
-                f"{name}={repr(each[:80])[1:-1]}" if each else name for each in feed.prefixes[:8]
+                f"{name}={printable(each, 80)}" if each else name for each in feed.prefixes[:8]
             ]
-        self.record.name = hello.name
+        self.record.name = printable(hello.name, 64)
         centre.remember(self)
-        return Welcome(runtime.name, numbers, {name: centre.feeds(name).horizon() for name in hello.maps})
+        horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
+        now = runtime.block(ReplicationBlock).clock.now() if hello.maps else runtime.ports.clock.time()
+        return Welcome(runtime.name, numbers, horizons, round(now))
 
     async def _exchange(self, feed: Feed, request: Exchange) -> Changes:
         if request.spans or request.patches:
-            self._admit("write", request.map)
-            upload = self._checked(feed, request)
+            admit("write", request.map)
+            check_upload(Upload(request.patches, request.spans), feed.prefixes, feed.log.seen)
+            patches = [self._checked(feed, patch) for patch in request.patches]
             for writer in request.spans:
                 await self._centre.registry.claim(writer, self.who)
-            await feed.log.upload(upload)
-            self.record.problem = ""
+            await self._charge(feed, patches)
+            await feed.log.upload(Upload(patches, request.spans))
+            self._refusals.pop(request.map, None)
+            self.record.problem = max(self._refusals.values(), default="")
         self._nudged = False
         self._changed.set()  # Other maps may have changed since the last nudge.
         return feed.changes(request.patches, request.follow)
 
-    def _checked(self, feed: Feed, request: Exchange) -> Upload:
-        """Return the change to make, or raise if the edge may not make it."""
-        upload = Upload([], request.spans, [feed.base + prefix for prefix in feed.prefixes])
-        for writer, (after, last) in request.spans.items():
-            if after > feed.log.seen.get(writer, 0) or last <= after:
-                raise ProtocolError("an upload leaves a gap in the numbers of its writer")
-        if len({patch.key for patch in request.patches}) < len(request.patches):
-            raise ProtocolError("an upload names a key twice")
-        for patch in request.patches:
-            key, stored = patch.key, feed.base + patch.key
-            if not key.startswith(feed.prefixes) or not 0 < len(key.encode()) <= MAX_KEY_BYTES:
-                raise ProtocolError("an upload has a key that the edge does not subscribe to")
-            if len({entry[:3] for entry in patch.added if upload.includes(entry)}) < len(patch.added):
-                raise ProtocolError("an upload has an entry that the edge has not written")
-            hint = f"the key is {key!r}; fix the cause, or undo the change with this_edge().discard()"
-            try:
-                self._runtime.operations.authorize("write", request.map, key)
-                _check_value(self._centre.merged[request.map].kind, patch, feed.log.get(stored))
-            except PermissionDenied as error:
-                raise PermissionDenied(error.message, hint=hint) from None
-            except CorruptData as error:
-                raise InvalidArgument(f"the centre refuses a value: {error.message}", hint=hint) from None
-            # Removing an entry that this node has not seen would take effect only on the nodes that have.
-            removed = [each for each in patch.removed if feed.log.seen.covers(each[1:])]
-            upload.patches.append(Patch(stored, patch.added, removed))
-        return upload
+    def _checked(self, feed: Feed, patch: Patch) -> Patch:
+        """Return a patch as the log takes it, or raise if the edge may not make it."""
+        mapping, stored = self._centre.merged[feed.log.name], feed.base + patch.key
+        hint = f"the key is {patch.key!r}; fix the cause, {_DISCARD}"
+        try:
+            with within_tenant(mapping, patch.key) as key:
+                self._runtime.operations.authorize("write", mapping.name, key)
+            check_value(mapping.kind, key, patch, feed.log.latest(stored))
+        except PermissionDenied as error:
+            raise PermissionDenied(error.message, hint=hint) from None
+        except CorruptData as error:
+            # The reason may quote the value, so it goes into the hint, which observers do not see.
+            message = f"the centre refuses a value of {mapping.name!r}"
+            raise InvalidArgument(message, hint=f"{error.message}; {hint}") from None
+        # Removing an entry that this node has not seen would take effect only on the nodes that have.
+        return Patch(stored, patch.added, [each for each in patch.removed if feed.log.seen.covers(each[1:])])
 
-    async def _read(self, mapping: StrongMap[Any], request: Read | Scan) -> Entry | Page | None:
-        async def plain(entry: Entry | None) -> Entry | None:
-            """Leave out the time to live, which the edge's clock could not judge."""
-            if (entry := await mapping.unexpired(entry)) is None or not deadline_of(entry):
-                return entry
-            return Entry(entry.key, mapping.sealed(entry.key, mapping.opened(entry)), entry.version)
+    async def _charge(self, feed: Feed, patches: list[Patch]) -> None:
+        """Raise if the patches exceed a quota. A full principal may still remove and replace its entries."""
+        centre, who, limit = self._centre, self.who, self._limits.max_edge_bytes
+        if who is not None:
+            stored, growth = await centre.stored_bytes(who), 0
+            for patch in patches:
+                removed = set(patch.removed)
+                freed = sizes(patch.key, (each for each in feed.log.latest(patch.key) if each[:3] in removed))
+                growth += sizes(patch.key, patch.added).total()
+                growth -= sum(
+                    size for each, size in freed.items() if centre.registry.owner(each) == who.identity
+                )
+            # Replacing the same entries on several nodes at once does add some, so that has a limit too.
+            allowed = limit if growth > 0 else 2 * limit
+            if stored + growth > allowed and any(patch.added for patch in patches):
+                raise TooLarge(
+                    f"{who} has used up its quota of {limit:,} bytes in the centre",
+                    hint=f"delete old keys in the centre, raise [gateway] max_edge_bytes, {_DISCARD}",
+                )
+        budgets: Budgets | None = self._runtime.bindings.get(Budgets)
+        if budgets is not None and centre.merged[feed.log.name].per_tenant:
+            added = Counter[str]()
+            for patch in patches:
+                size = sum(len(path) + len(content) for path, _, _, content in patch.added)
+                added[tenant_of(patch.key.removeprefix(feed.base))] += size and len(patch.key) + size
+            for tenant, size in (+added).items():
+                budgets.charge(tenant, size)
 
-        self._admit("read", mapping.name)
-        if isinstance(request, Read):
-            binding, stored = mapping.locate(request.key)
-            return await plain(await binding.store.get(stored))
-        (binding, _), after = mapping.locate_prefix(request.prefix), request.after
-        while True:
-            limit = min(request.limit, _PAGE_KEYS)
-            page = await binding.store.scan(binding.prefix + request.prefix, after=after, limit=limit)
-            entries = [entry for each in page.entries if (entry := await plain(each))]
-            if entries or not page.more:
-                return Page(tuple(entries), page.revision, page.more)
-            after = page.entries[-1].key
-
-    async def _write(self, mapping: StrongMap[Any], request: Write) -> int:
-        """Write through the map's handle, which checks the type and keeps the indexes."""
-        self._admit("write", mapping.name)
-        binding, stored = mapping.locate(request.key, "write")
-        if request.value is None:
-            await mapping.delete(request.key, expect=request.expect)
-            return 0
-        if request.expect and deadline_of(await binding.store.get(stored)):
-            raise Unsupported(f"an edge node cannot update {request.key!r}, because it has a time to live")
-        return await mapping.put(
-            request.key, mapping.decode(Entry(stored, request.value, 0)), expect=request.expect
-        )
-
-
-def _served(maps: Mapping[str, T], name: str) -> T:
-    if name not in maps:
-        hint = "add it to --edge-maps there, and declare it with the same consistency on both sides"
-        raise PermissionDenied(f"the centre does not serve the map {name!r} to edges", hint=hint)
-    return maps[name]
-
-
-def _check_value(kind: Kind[Any], patch: Patch, before: Entries) -> None:
-    """Raise `CorruptData` unless the centre can handle what a patch adds. Unknown fields pass."""
-    if any(paths.head(entry[0]).endswith((paths.TEXT, paths.SEQUENCE)) for entry in patch.added):
-        raise CorruptData("it holds Text or a Sequence")
-    if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
-        raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
-    kind.check(Entries.of(patch.added))
-
-
-def _check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:
-    for field in ours.keys() & theirs.keys():
-        if ours[field].partition("[")[0] != theirs[field].partition("[")[0]:
-            where = f"{name}.{field}".rstrip(".")
-            raise InvalidConfiguration(
-                f"{where} is {ours[field]} in the centre, but {theirs[field]:.80} on the edge",
-                hint="run a version of the program that declares the same type",
+    def _start_call(self, request: Invoke) -> None:
+        self._centre.check_serving()
+        if len(request.body) > (limit := self._limits.max_body_bytes):
+            raise TooLarge(
+                f"the arguments have more than {limit:,} bytes", hint="raise [gateway] max_body_bytes"
             )
+        if len(self.calls) >= 2 * protocol.MAX_CALLS:  # The edge does not count those that it has given up.
+            raise Overloaded(f"this edge has {len(self.calls)} calls under way, which is the limit")
+
+        async def call() -> None:
+            with suppress(OSError):
+                await self._metered(self._call(request))
+
+        self.calls[task := asyncio.create_task(call())] = None
+        task.add_done_callback(self.calls.pop)
+
+    async def _call(self, request: Invoke) -> None:
+        try:
+            timeout_s = min(request.timeout_s, self._limits.max_timeout_s)
+            body = await relay.invoke(self._runtime, request, timeout_s)
+            if len(body) > (limit := protocol.MAX_REQUEST_BYTES):
+                raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)
+            returned = Returned(request.id, None, body)
+        except Exception as error:  # noqa: BLE001 - sent to the edge
+            errors = self._runtime.block(ServiceBlock).app.errors
+            returned = Returned(request.id, Failure.of(errors.to_failure(error)))
+        async with self._turn:
+            await self._send(protocol.RETURNED + protocol.encode(returned))

@@ -101,7 +101,8 @@ class _WebSocket:
         while len(message) <= MAX_REPLY_BYTES:
             event = await self._next()
             if isinstance(event, events.Ping):
-                self._write(event.response())
+                if not self._writer.transport.get_write_buffer_size():  # Or pings could fill the memory.
+                    self._write(event.response())
             elif isinstance(event, events.BytesMessage):
                 message += event.data
                 if event.message_finished:

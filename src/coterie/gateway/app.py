@@ -193,9 +193,7 @@ class Gateway:
         if method is None and exchange.path == EDGE:
             from .edges import serve_edge
 
-            await serve_edge(
-                self._runtime, self._access, exchange, guard, receive, limit=self._config.max_edges
-            )
+            await serve_edge(self._runtime, self._access, exchange, guard, receive, config=self._config)
             return
         self._admit(guard)
         if method is None and not exchange.websocket and f"{exchange.path}/".startswith("/console/"):

@@ -94,6 +94,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """How many clients may follow topics at the same time. They do not count towards `max_requests`."""
     max_edges: int = 512
     """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
+    max_edge_bytes: int = 64 * 1024 * 1024
+    """How much of each node's memory the uploads of one edge principal may take, in all eventual maps."""
     heartbeat_s: float = 10.0
     """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
     timeout_s: float = 5.0
@@ -141,6 +143,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "max_requests",
             "max_topic_streams",
             "max_edges",
+            "max_edge_bytes",
         ):
             value = getattr(self, name)
             if not 1 <= value <= 1 << 30:

@@ -6,9 +6,11 @@ import asyncio
 from contextlib import suppress
 
 from ..edge.centre import CentreBlock
-from ..errors import InvalidArgument, NotFound, Unavailable
+from ..edge.session import Session
+from ..errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from ..runtime import Runtime
-from .access import Access, check_same_site, unauthorized
+from .access import Access, unauthorized
+from .config import GatewayConfig
 from .exchange import NDJSON, Exchange
 from .guard import RequestGuard
 from .request import Receive, Send
@@ -37,10 +39,11 @@ async def serve_edge(
     guard: RequestGuard,
     receive: Receive,
     *,
-    limit: int,
+    config: GatewayConfig,
 ) -> None:
     """Authenticate an edge, and serve it until it leaves or its credential ends."""
-    check_same_site("POST", exchange.headers, "only edge nodes connect here")
+    if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
+        raise PermissionDenied("only edge nodes connect here, and no web pages")
     if not await access.check(exchange):
         return
     if exchange.principal is not None and not exchange.principal.name:
@@ -51,10 +54,19 @@ async def serve_edge(
         )
     if not exchange.websocket:
         raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
-    centre = runtime.block(CentreBlock)
+    centre, who = runtime.block(CentreBlock), exchange.principal
+    session = Session(centre, who, _AsgiLink(receive, exchange.send), config)
+    if who is not None and who.kind != "user":  # The tokens of an identity provider are renewed all the time.
+        session.record.expires = exchange.expires
+
+    async def check_credential() -> None:
+        await access.authenticate(exchange)
+        if exchange.principal != who:
+            raise unauthorized("the session has ended", b"Bearer")
+
     guard.answered()  # The session has time limits of its own.
-    with centre.admit(exchange.principal, guard.close, limit) as session, suppress(OSError):
-        access.watch_revocation(exchange, guard)
+    with centre.admit(session, guard.close, config.max_edges), suppress(OSError):
+        guard.keep_checking(check_credential, config.heartbeat_s)
         await exchange.start_stream(NDJSON)
-        async with asyncio.timeout(min(exchange.expires - runtime.ports.clock.time(), 86400)):
-            await session.serve(_AsgiLink(receive, exchange.send))
+        async with asyncio.timeout(86400):  # A new handshake picks up rotated tokens and certificates.
+            await session.serve()

@@ -77,6 +77,8 @@ class ReplicaLog:
         self.name: str = name
         self.listeners: list[Callable[[Collection[str]], None]] = []
         """Each is called with the keys that have changed, once the change is durable."""
+        self.on_overlap: Callable[[set[int]], None] = lambda _writers: None
+        """Is called when overlapping uploads of these writers cause a search of all keys."""
         self.revision: int = 0
         """Rises whenever `seen` does."""
         self.implied: int = 0
@@ -191,9 +193,9 @@ class ReplicaLog:
     ) -> dict[str, Entries]:
         """Return the entries that an upload leads to, after the `earlier` results of the same record."""
 
-        def keys(prefix: str) -> Iterator[str]:
-            yield from (key for key, _ in self.table.items(prefix))
-            yield from (key for key in (*self._staged, *earlier) if key.startswith(prefix))
+        def keys(writers: set[int]) -> Iterable[str]:
+            self.on_overlap(writers)
+            return *self.table.written_by(writers), *self._staged, *earlier
 
         seen = {writer: max(head.get(writer, 0), self.seen.get(writer, 0)) for writer in upload.spans}
         if any(after > seen[writer] for writer, (after, _) in upload.spans.items()):

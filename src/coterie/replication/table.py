@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias
@@ -74,6 +75,14 @@ class Table:
             rows = sorted(row for row in page.items() if row[0] >= start and row[0].startswith(prefix))
             start = self._firsts[index] if index < len(self._firsts) else None
             yield from rows
+
+    def written_by(self, writers: set[int]) -> Iterator[str]:
+        """Yield all keys that have an entry of `writers`, and perhaps a few others. It decodes nothing."""
+        search = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(each)) for each in writers)).search
+        for page in self._pages:
+            for key, packed in page.items():
+                if search(packed) if isinstance(packed, bytes) else any(e[1] in writers for e in packed):
+                    yield key
 
     def copy(self) -> Table:
         """Return a snapshot. It costs time for each page, not for each key."""

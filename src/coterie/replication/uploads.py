@@ -1,7 +1,8 @@
 """`Upload`: many updates of an edge node, squashed into one change of a log. No I/O.
 
 The node that receives an upload records it under a dot of its own. So every replica applies every upload,
-even if an edge has sent overlapping ones to different nodes, and the order does not matter.
+even if an edge has sent overlapping ones to different nodes, and the order does not matter: an entry
+survives only if every upload that spans its dot lists it. That also holds if the edge contradicts itself.
 """
 
 from __future__ import annotations
@@ -54,8 +55,6 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
     spans: Spans = {}
     """For each writer, `(after, last)`: the upload stands for its updates with `after < number <= last`.
     The entries of those updates that no patch adds were replaced."""
-    prefixes: list[str] = []
-    """Those updates changed no keys outside of these."""
 
     def includes(self, entry: Entry) -> bool:
         """Return whether an entry was written by one of the updates that this stands for."""
@@ -63,13 +62,15 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
         return after < entry[2] <= last
 
     def results(
-        self, seen: Mapping[int, int], get: Callable[[str], Entries], keys: Callable[[str], Iterable[str]]
+        self,
+        seen: Mapping[int, int],
+        get: Callable[[str], Entries],
+        written_by: Callable[[set[int]], Iterable[str]],
     ) -> dict[str, Entries]:
         """Return the new entries by key, for a replica that has `seen` so much of the spans' writers."""
         patches, results = {patch.key: patch for patch in self.patches}, {}
-        if any(after < seen[writer] for writer, (after, _) in self.spans.items()):
-            # Part of it came in another upload, which may have added entries that were replaced since.
-            patches = {key: Patch(key, [], []) for each in self.prefixes for key in keys(each)} | patches
+        if overlapping := {writer for writer, (after, _) in self.spans.items() if after < seen[writer]}:
+            patches = {key: Patch(key, [], []) for key in written_by(overlapping)} | patches
         for key, patch in patches.items():
             before, listed = get(key), set(patch.added)
             replaced = [entry[:3] for entry in before if self.includes(entry) and entry not in listed]

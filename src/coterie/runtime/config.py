@@ -79,6 +79,8 @@ class NodeConfig:
     """What an edge keeps a copy of: `MAP=PREFIX` or `MAP`, separated by commas."""
     sync_every_s: float = 0.0
     """For how many seconds an edge stays disconnected after each sync; 0 to stay connected."""
+    local_services: str = ""
+    """The services that an edge's clients call on the edge, and not in the centre, separated by commas."""
     edge_token: str = field(default="", repr=False)
     """The API key or other bearer token that an edge sends to the centre."""
     edge_ca: str = ""
@@ -132,7 +134,7 @@ class NodeConfig:
         self._check_tracing()
         self._check_deployment()
         self._check_logs()
-        if self.edge or self.sync or self.sync_every_s:
+        if self.edge or self.sync or self.sync_every_s or self.local_services:
             from .edges import check_edge
 
             check_edge(self)

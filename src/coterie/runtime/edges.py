@@ -36,7 +36,7 @@ def check_edge(config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` unless the settings are those of an edge node."""
     if not config.edge:
         raise InvalidConfiguration(
-            "sync and sync_every_s apply only to edge nodes", hint="add --edge wss://HOST"
+            "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
         )
     parse_sync(config.sync)
     for name in ("engine", "store", "log", "wire", "tunnel", "edge_maps"):

@@ -124,13 +124,19 @@ class ServiceBlock(Block):
             "errors": self.app.errors,
             "entropy": runtime.ports.entropy,
         }
-        if client.provider is not None:
-            options["directory"] = options["channels"] = runtime.bindings[Provider, client]
+        # A route leads to another app, or from an edge node to the centre.
+        route = (
+            runtime.bindings[Provider, client]
+            if client.provider
+            else runtime.bindings.get((Provider, spec.name))
+        )
+        if route is not None:
+            options["directory"] = options["channels"] = route
         if operations.observed("call"):
             binding: ServiceBinding = ObservedBinding(spec, plans, operations=operations, **options)
         else:
             binding = ServiceBinding(spec, plans, **options)
-        if client.provider is None:  # Another app's service may have the name of one that is hosted here.
+        if route is None:  # Another app's service may have the name of one that is hosted here.
             self._bindings.append(binding)
         return binding
 

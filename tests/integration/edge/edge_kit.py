@@ -1,14 +1,16 @@
 """An app with edges, and a cluster to try it on."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from coterie import AddWinsSet, App, Counter, EncryptionKeys, Role, allow
+from coterie import Actor, AddWinsSet, App, Counter, EncryptionKeys, Principal, Quota, Role, allow, idempotent
+from coterie.context import current
 from coterie.node import Node, NodeConfig
 from coterie.replication.block import ReplicationBlock
 from coterie.replication.log import ReplicaLog
+from coterie.security.api_keys import ApiKeys
 from coterie.testing import Cluster
 
 T = TypeVar("T")
@@ -23,11 +25,56 @@ tags = app.map(
 unruled = app.map("unruled", Counter, consistency="eventual")
 hidden = app.map("hidden", Counter, consistency="eventual", read=SENSOR)
 stock = app.map("stock", int, read=OWN, write=OWN)
+visits = app.map("visits", AddWinsSet[str], consistency="eventual", read=OWN, write=OWN, per_tenant=True)
+prices = app.map("prices", int, read=OWN, write=OWN, per_tenant=True)
+app.tenants(Quota(stored_bytes=5000))
+GATES: dict[str, asyncio.Event] = {}
+
+
+@app.error
+@dataclass
+class SoldOut(Exception):
+    left: int
+
+
+@app.service(allow=SENSOR)
+class Office:
+    async def where(self, padding: str = "") -> tuple[str, str]:
+        return current().node, str(current().principal)
+
+    async def wait(self, gate: str) -> str:
+        await GATES.setdefault(gate, asyncio.Event()).wait()
+        return gate
+
+    async def fail(self, *, declared: bool) -> None:
+        raise SoldOut(3) if declared else ValueError("the password is hunter2")
+
+    @idempotent
+    async def order(self, key: str) -> int:
+        return await stock.update(key, lambda count: count + 1, default=0)
+
+    async def follow(self) -> AsyncIterator[int]:
+        yield 1
+
+
+@app.service
+class Vault:
+    async def open(self) -> None: ...
+
+
+@app.actor(allow=SENSOR)
+class Tally(Actor[int]):
+    async def add(self) -> int:
+        self.state += 1
+        return self.state
+
+
+office = app.client(Office)
 
 
 class Halls(Cluster):
     def __init__(self, nodes: int = 1, **gateway: Any) -> None:
-        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock")
+        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,visits,prices")
         self._gateway = gateway
 
     async def _start(self, config: NodeConfig) -> Node:
@@ -45,6 +92,13 @@ class Halls(Cluster):
         edge = await self._start_edge(replace(edge.config, listen="127.0.0.1:0", **changes))
         await until(lambda: edge.edge.status().synced_at or edge.edge.status().problem)
         return edge
+
+    async def key(self, name: str, tenant: str = "", days: float = 90) -> str:
+        return await ApiKeys(self.nodes[0].runtime).create(Principal("service", name, tenant), days * 86400)
+
+    async def sensor(self, name: str, sync: str, tenant: str = "") -> Node:
+        """Start an edge that has an API key."""
+        return await self.again(await self.add_edge(name, sync), edge_token=await self.key(name, tenant))
 
     async def move(self, edge: Node, index: int) -> None:
         await edge.edge.sleep()

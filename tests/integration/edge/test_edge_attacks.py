@@ -1,28 +1,35 @@
 """An edge with a valid key, and any code it likes, harms nothing outside its own prefix."""
 
 import asyncio
+import itertools
+import random
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
-from edge_kit import Halls, on, tags, totals, until
+from edge_kit import Halls, add, counts, on, stock, tags, totals, until
 from msgspec.msgpack import encode
 from mutation import fails_with_mutant
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from coterie import CoterieError, PermissionDenied, Principal, Unavailable
+from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
+from coterie.admin.doctor import doctor
 from coterie.background import cancel_and_wait
-from coterie.crdt import paths
-from coterie.edge import centre, registry, session
+from coterie.crdt import Entries, VersionVector, merge, paths
+from coterie.edge import centre, checks, quotas, registry, relay
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import (
     FIRST_WRITER,
+    MAX_CALLS,
+    Changes,
     Exchange,
     Fetch,
     Hello,
+    Invoke,
     Read,
     Scan,
     Subscribed,
@@ -32,20 +39,21 @@ from coterie.edge.protocol import (
 )
 from coterie.edge.session import Session
 from coterie.edge.websocket import dial
+from coterie.errors import TooLarge
+from coterie.gateway.access import Access
 from coterie.node import NodeConfig
-from coterie.replication.uploads import Patch
+from coterie.ports.store import Page
+from coterie.ports.wire import Failure
+from coterie.replication.table import Table
+from coterie.replication.uploads import Patch, Upload
 from coterie.security.api_keys import ApiKeys
 
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 
 
-async def key_of(c: Halls, name: str) -> str:
-    return await ApiKeys(c.nodes[0].runtime).create(Principal("service", name), 3600)
-
-
 @asynccontextmanager
-async def raw(c: Halls, token: str) -> AsyncIterator[Connection]:
-    async with dial(NodeConfig(edge_token=token), c.url()) as link:
+async def raw(c: Halls, token: str, index: int = 0) -> AsyncIterator[Connection]:
+    async with dial(NodeConfig(edge_token=token), c.url(index)) as link:
         connection = Connection(link, Traffic(), asyncio.Event())
         listening = asyncio.create_task(connection.listen())
         try:
@@ -59,9 +67,13 @@ def hello(name: str = "counts", prefix: str = "eve/", kind: Any = None) -> Hello
 
 
 def upload(
-    key: str = "eve/1", writer: int = MINE, content: bytes = encode((1, 5)), spans: Any = None
+    key: str = "eve/1",
+    writer: int = MINE,
+    content: bytes = encode((1, 5)),
+    spans: Any = None,
+    path: bytes = b"c",
 ) -> Exchange:
-    return Exchange("counts", spans or {writer: (0, 1)}, [Patch(key, [(b"c", writer, 1, content)], [])])
+    return Exchange("counts", spans or {writer: (0, 1)}, [Patch(key, [(path, writer, 1, content)], [])])
 
 
 ATTACKS: dict[str, tuple[list[Any], str]] = {
@@ -83,10 +95,28 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
     "forge a dot": ([hello(), upload(writer=VICTIM, spans={MINE: (0, 1)})], "has not written"),
     "leave a gap": ([hello(), Exchange("counts", {MINE: (5, 6)})], "gap"),
     "store garbage": ([hello(), upload(content=b"\xc1")], "refuses a value"),
-    "smuggle in a document": (
-        [hello(), Exchange("counts", {MINE: (0, 1)}, [Patch("eve/1", [(paths.TEXT, MINE, 1, b"x")], [])])],
-        "holds Text",
+    "smuggle in a document": ([hello(), upload(path=paths.TEXT)], "holds Text"),
+    "store what nobody can delete": ([hello(), upload(path=b"z")], "unknown type"),
+    "store what only just decodes": (
+        [hello(), upload(path=b".x:m", content=b"\x91" * 800 + b"\1")],
+        "nested too deeply",
     ),
+    "read another tenant": ([hello("visits", "rival/eve/")], "does not belong"),
+    "read all tenants": ([hello("visits", "")], "must start with 'acme/'"),
+    "read a tenant with a longer name": ([hello("visits", "acme")], "must start with 'acme/'"),
+    "write a strong key of another tenant": (
+        [hello(), Write("prices", "rival/eve/1", b"\1", None)],
+        "does not belong",
+    ),
+    "call for another tenant": (
+        [hello(), Invoke(1, "Office.where()", encode([]), 60, tenant="rival")],
+        "does not belong",
+    ),
+    "call a method without a rule": (
+        [hello(), Invoke(1, "Vault.open()", encode([]), 60)],
+        "only the app itself",
+    ),
+    "ask a replica directly": ([hello(), Invoke(1, "_node.replica.page", b"", 60)], "only the app itself"),
     "repeat a range": ([hello(), Fetch("counts", [("", "")] * 200, [])], "overlap"),
     "read a strong key": ([hello(), Read("stock", "bob/1")], "may not read"),
     "scan a strong map": ([hello(), Scan("stock", "", "", 10)], "may not read"),
@@ -97,17 +127,17 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
 
 async def attack(*names: str) -> None:
     async with Halls(api_keys=True) as c:
-        async with raw(c, await key_of(c, "bob")) as bob:
+        async with raw(c, await c.key("bob")) as bob:
             await bob.ask(hello(prefix="bob/"), object)
             await bob.ask(upload("bob/1", VICTIM), object)
-        seen, token = c.log("counts").seen.copy(), await key_of(c, "eve")
+        seen, token = c.log("counts").seen.copy(), await c.key("eve", "acme")
         for name in names:
             (*before, last), message = ATTACKS[name]
             async with raw(c, token) as eve:
                 for request in before:
                     await eve.ask(request, object)
-                with pytest.raises(CoterieError, match=message):
-                    await eve.ask(last, object)
+                with pytest.raises((CoterieError, Failure), match=message):
+                    await (eve.call(last) if isinstance(last, Invoke) else eve.ask(last, object))
             assert (await totals(), c.log("counts").seen) == ({"bob/1": 5}, seen), name
 
 
@@ -119,11 +149,13 @@ async def test_every_attack_is_refused_and_changes_nothing() -> None:
     ("name", "function", "old", "new"),
     [
         ("read another prefix", Session._greet, "in wanted.prefixes:", "in ():"),
-        ("read a map without a rule", Session._admit, "self.who is not None", "False"),
+        ("read a map without a rule", checks.admit, "is not None", "is None"),
+        ("call a method without a rule", relay.invoke, 'admit("call"', '("call"'),
+        ("call for another tenant", relay.invoke, "request.tenant", "''"),
         ("remove what it may only read", Session._checked, '"write"', '"read"'),
         ("raise the number of another edge", Session._exchange, "in request.spans:", "in ():"),
-        ("forge a dot", Session._checked, "upload.includes(entry)", "True"),
-        ("store garbage", session._check_value, "kind.check(", "kind.view("),
+        ("forge a dot", checks.check_upload, "upload.includes(entry)", "True"),
+        ("store garbage", checks.check_value, "kind.check(", "kind.view("),
     ],
 )
 async def test_a_broken_centre_is_found(name: str, function: Any, old: str, new: str) -> None:
@@ -140,8 +172,9 @@ async def test_messages_and_decompression_are_bounded() -> None:
             with pytest.raises(ConnectionClosed):  # noqa: PT012
                 await socket.send(bytes(5 << 20))
                 await socket.recv()
-        with pytest.raises(InvalidStatus, match="403"):
-            await connect(f"{c.url()}/edge", origin="https://evil.example")
+        for origin in ("https://evil.example", c.nodes[0].http_address):
+            with pytest.raises(InvalidStatus, match="403"):
+                await connect(f"{c.url()}/edge", origin=origin)
 
 
 async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,11 +185,11 @@ async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.Mo
             with pytest.raises(PermissionDenied, match="401"):
                 await stack.enter_async_context(raw(c, token))
         for name, second, message in (("bob", "bob", "has 1 connections"), ("eve", "ada", "max_edges")):
-            connection = await stack.enter_async_context(raw(c, await key_of(c, name)))
+            connection = await stack.enter_async_context(raw(c, await c.key(name)))
             with pytest.raises(Unavailable, match=message):
-                await stack.enter_async_context(raw(c, await key_of(c, second)))
+                await stack.enter_async_context(raw(c, await c.key(second)))
         await connection.ask(hello(), object)
-        monkeypatch.setattr(session, "MAX_VALUE_BYTES", 10)
+        monkeypatch.setattr(checks, "MAX_VALUE_BYTES", 10)
         with pytest.raises(CoterieError, match="more than 10 bytes"):
             await connection.ask(upload(), object)
         with pytest.raises(PermissionDenied, match="used up"):
@@ -166,7 +199,7 @@ async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.Mo
 
 async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_the_connection() -> None:
     async with Halls(api_keys=True, heartbeat_s=0.05) as c:
-        edge = await c.again(await c.add_edge("eve", "tags"), edge_token=await key_of(c, "eve"))
+        edge = await c.sensor("eve", "tags")
         for key in ("bob/1", "eve/1"):
             await on(edge, tags.put(key, {"x"}))
         await tags.put("news", {"y"})
@@ -181,3 +214,172 @@ async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_
         keys = ApiKeys(c.nodes[0].runtime)
         await keys.revoke((await keys.all())[0].id)
         await until(lambda: "401" in edge.edge.status().problem)
+
+
+async def test_a_rotated_http_token_ends_its_connections() -> None:
+    async with Halls(heartbeat_s=0.05, api_keys=True) as c:
+        with patch.object(Access, "_is_token", return_value=True) as accepted:
+            edge = await c.again(await c.add_edge("a", ""), edge_token="old")
+            assert edge.edge.status().centre
+            accepted.return_value = False
+            await until(lambda: "401" in edge.edge.status().problem)
+
+
+async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None:
+    async with Halls(2, api_keys=True) as c:
+        token, names = await c.key("eve"), [node.name for node in c.nodes]
+        c.network.cut(*names)
+        for index, key in enumerate(("eve/a/1", "eve/b/1")):
+            async with raw(c, token, index) as eve:
+                await eve.ask(hello(prefix=key), object)
+                await eve.ask(upload(key), object)
+        with patch.object(centre, "_SEARCH_KEY_S", 1000):
+            c.network.heal(*names)
+            await until(lambda: c.log("counts", 0).seen == c.log("counts", 1).seen)
+        assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals())
+        assert throttle_of(c, "eve").pause_s  # It pays for the search.
+
+
+@pytest.mark.parametrize("padding", [0, 2000], ids=["packed", "large"])
+def test_any_uploads_lead_to_one_state_in_any_order_and_by_state_transfer(padding: int) -> None:
+    def random_upload() -> Upload:
+        last = dice.randint(1, 3)
+        added = (
+            [
+                (b"m", MINE, n, encode("x" * (padding + dice.randrange(2))))
+                for n in range(1, last + 1)
+                if dice.random() < 0.7
+            ]
+            for _ in itertools.count()
+        )
+        return Upload([Patch(key, next(added), []) for key in dice.sample("abc", 2)], {MINE: (0, last)})
+
+    def state(uploads: Iterable[Upload]) -> tuple[list[Entries], VersionVector]:
+        table, seen = Table(), VersionVector({MINE: 0})
+        for each in uploads:
+            for key, entries in each.results(seen, table.entries, table.written_by).items():
+                table.set(key, entries)
+            seen.join({MINE: each.spans[MINE][1]})
+        return list(map(table.entries, "abc")), seen
+
+    dice = random.Random(padding)
+    for _ in range(100):
+        uploads = [random_upload() for _ in range(3)]
+        (ours, we_saw), (theirs, they_saw) = state(uploads[:1]), state(uploads[1:])
+        merged = [merge(a, we_saw, b, they_saw) for a, b in zip(ours, theirs, strict=True)]
+        assert all(state(order)[0] == merged for order in itertools.permutations(uploads))
+
+
+async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it() -> None:
+    async with Halls(2, api_keys=True, max_edge_bytes=3000) as c:
+        edge = await c.sensor("eve", "tags,counts=eve/")
+        await c.move(edge, 0)
+        await on(edge, tags.put("eve/1", {"x" * 2800}, write=2))
+        await on(edge, tags.put("eve/1", {"y" * 2800}, write=2))  # Replacing takes no further room.
+        await until(lambda: c.log("tags", 0).seen == c.log("tags", 1).seen)
+        await edge.crash()
+        edge = await c.again(edge, edge=c.url(1))  # A new writer, on a node that has never met the edge.
+        await on(edge, add("eve/2"))
+        with pytest.raises(TooLarge, match="quota of 3,000 bytes"):
+            await edge.edge.sync()
+        assert "quota" in (await findings(c))["edge_refused"]
+        await on(await c.sensor("bob", "counts=bob/"), counts.put("bob/1", 1, write=2))
+        await on(c.nodes[1], tags.delete("eve/1"))
+        await edge.edge.sync()
+        assert (await on(c.nodes[1], totals()))["eve/2"] == 1
+        assert "edge_refused" not in await findings(c)
+
+
+def throttle_of(c: Halls, name: str) -> quotas.Throttle:
+    return c.nodes[0].runtime.block(centre.CentreBlock).throttles["service", name, ""]
+
+
+async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() -> None:
+    async with Halls(api_keys=True) as c:
+        token = await c.key("eve")
+        with patch.object(quotas, "SHARE", 1e-9), patch.object(quotas, "BURST_S", 0):
+            async with raw(c, token) as eve:
+                await eve.ask(hello(), object)
+            async with raw(c, token) as eve:
+                waiting = asyncio.create_task(eve.ask(hello(), object))
+                async with raw(c, await c.key("bob")) as bob:
+                    await bob.ask(hello(prefix="bob/"), object)
+                assert not waiting.done()
+                await cancel_and_wait([waiting])
+
+
+@pytest.mark.slow("src/coterie/edge", "src/coterie/replication")
+@pytest.mark.parametrize(
+    ("test", "function", "old", "new"),
+    [
+        (
+            test_an_edge_that_contradicts_itself_cannot_split_the_centre,
+            Upload.results,
+            "written_by(overlapping)",
+            "()",
+        ),
+        (
+            test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it,
+            centre.CentreBlock.stored_bytes,
+            "usage.keys()",
+            "set()",
+        ),
+        (
+            test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not,
+            Session._metered,
+            "self._throttle is None",
+            "True",
+        ),
+    ],
+)
+async def test_a_missing_defence_is_found(test: Any, function: Any, old: str, new: str) -> None:
+    with fails_with_mutant(function, old, new):
+        await test()
+
+
+async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:
+    async with Halls() as c, raw(c, "") as eve:
+        await eve.ask(hello(), object)
+        await stock.put_many({"a": 1, "b": 2})
+        with patch.object(relay, "BATCH_BYTES", 1):
+            page = await eve.ask(Scan("stock", "", "", 1000), Page)
+        assert (len(page.entries), page.more) == (1, True)
+        call = Invoke(0, "Office.wait(gate)", encode(["never"]), 300)
+        for _ in range(2 * MAX_CALLS):
+            await eve.ask(call, object)
+        with pytest.raises(Overloaded, match="calls under way"):
+            await eve.ask(call, object)
+
+
+async def findings(c: Halls) -> dict[str, str]:
+    return {each.check: each.summary for each in (await doctor(c.nodes[0].runtime)).findings}
+
+
+async def test_the_doctor_warns_a_month_ahead_and_an_expired_key_loses_nothing() -> None:
+    async with Halls(api_keys=True) as c:
+        edge = await c.sensor("eve", "counts=eve/")
+        await on(edge, add("eve/1"))
+        assert "edge_credential" not in await findings(c)
+        edge = await c.again(edge, edge_token=await c.key("eve", days=-1))
+        await on(edge, add("eve/1"))
+        assert "has expired" in edge.edge.status().problem
+        await c.again(edge, edge_token=await c.key("eve", days=31))
+        assert await totals() == {"eve/1": 2}
+        assert "eve expires in" in (await findings(c))["edge_credential"]
+
+
+async def test_an_edge_recovers_from_a_hostile_centre() -> None:
+    lies = {
+        "malformed": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, {}),
+        "does not subscribe": Changes([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, {}),
+        "AttributeError": None,
+        r"\x1b[2J": Unavailable("\x1b[2J"),
+    }
+    async with Halls() as c:
+        edge = await c.add_edge("a", "counts=a/")
+        for problem, lie in lies.items():
+            with patch.object(Session, "_exchange", side_effect=itertools.repeat(lie)):
+                await on(edge, add("a/1"))
+                await until(lambda problem=problem: problem in edge.edge.status().problem)
+            await edge.edge.sync()
+        assert await totals() == await on(edge, totals("a/")) == {"a/1": len(lies)}

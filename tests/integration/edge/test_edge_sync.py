@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import shutil
+import time
 from contextlib import aclosing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -10,20 +11,21 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from edge_kit import Halls, add, counts, on, resync, stock, tags, totals, until
+from edge_kit import Halls, add, counts, on, prices, resync, stock, tags, totals, until, visits
 from mutation import fails_with_mutant
 
 from coterie import (
-    Actor,
     App,
     Conflict,
     Counter,
     InvalidArgument,
     Outcome,
     Record,
+    Register,
     Text,
     Transaction,
     Unavailable,
+    as_tenant,
 )
 from coterie.admin.edges import edges
 from coterie.edge import client, copy, feeds, this_edge
@@ -31,7 +33,7 @@ from coterie.edge.connection import Connection
 from coterie.edge.protocol import FIRST_WRITER
 from coterie.edge.registry import Registry
 from coterie.edge.session import Session
-from coterie.errors import InvalidConfiguration, Unsupported
+from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
 from coterie.node import Node, NodeConfig
 from coterie.replication import garbage
 from coterie.replication.block import ReplicationBlock
@@ -318,7 +320,35 @@ async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> No
         assert refused.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_schedules_and_services_run_on_an_edge_and_the_rest_refuses() -> None:
+async def test_an_edge_uses_the_maps_of_its_tenant_within_the_quota() -> None:
+    async with Halls(api_keys=True) as c:
+        edge = await c.sensor("a", "visits=acme/a/", tenant="acme")
+        with c.on(edge), as_tenant("acme"):
+            await visits.put("a/1", {"x"}, write=2)
+            await prices.put("a/1", 5)
+            assert [(each.key, each.value) async for each in prices.scan("a/")] == [("a/1", 5)]
+            with pytest.raises(TooLarge, match="stored_bytes=5000"):
+                await visits.put("a/1", {"x" * 6000}, write=2)
+        for tenant, expected in (("acme", ({"x"}, 5)), ("rival", (set(), None))):
+            with as_tenant(tenant):
+                assert (set(await visits.get("a/1")), await prices.get("a/1")) == expected
+
+
+async def test_a_clock_a_year_ahead_does_not_win() -> None:
+    app = App("clocks")
+    modes = app.map("modes", Register[str], consistency="eventual")
+    async with Cluster(app, nodes=1, edge_maps="modes") as c:
+        edge = await c.add_edge("a", "modes")
+        await edge.edge.sync()
+        await edge.edge.sleep()
+        for node, ahead_s in ((edge, 365 * 86400), (c.nodes[0], 5)):
+            with patch.object(type(node.clock), "time", return_value=time.time() + ahead_s):
+                await on(node, modes.put("k", node.name))
+        await resync(edge)
+        assert (await modes.get("k")).value == c.nodes[0].name
+
+
+async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
     app, ticked = App("whole"), asyncio.Event()
     ticks, orders = app.map("ticks", int), app.topic("orders", str)
     causal = app.map("causal", Counter, consistency="causal")
@@ -328,15 +358,6 @@ async def test_schedules_and_services_run_on_an_edge_and_the_rest_refuses() -> N
         if edge := this_edge():
             await ticks.put(edge.name, 1)
             ticked.set()
-
-    @app.service
-    class Where:
-        async def name(self) -> str:
-            return this_edge().name
-
-    @app.actor
-    class Cart(Actor[int]):
-        async def poke(self) -> None: ...
 
     @app.workflow
     async def ship() -> None: ...
@@ -350,14 +371,12 @@ async def test_schedules_and_services_run_on_an_edge_and_the_rest_refuses() -> N
         assert await ticks.get("a") == 1
         await edge.edge.sleep()
         with c.on(edge):
-            assert await app.client(Where).name() == "a"
             for work in (
                 lambda: orders.publish("x"),
                 lambda: ship.start("1"),
                 pay,
                 lambda: app.lock("l").__aenter__(),
                 lambda: causal.get("k"),
-                lambda: app.client(Cart).for_key("k").poke(),
             ):
                 with pytest.raises(Unsupported, match="edge node"):
                     await work()
@@ -377,6 +396,7 @@ async def test_schedules_and_services_run_on_an_edge_and_the_rest_refuses() -> N
         ({"sync": "spread"}, "is partitioned"),
         ({"sync": "text"}, "holds Text"),
         ({"sync": "tenants"}, "per tenant"),
+        ({"local_services": "Nope"}, "no service 'Nope'"),
         ({"edge_ca": "missing.pem"}, "cannot be loaded"),
         ({"edge": "", "edge_maps": "spread"}, "is partitioned"),
         ({"edge": "", "edge_maps": "plan"}, "no map 'plan'"),

@@ -1,0 +1,116 @@
+"""What a centre node checks before it believes an edge. No I/O."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, TypeVar
+
+import msgspec
+
+from ..context import current
+from ..crdt import Entries, Kind, paths
+from ..errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError
+from ..replication.maps import MAX_KEY_BYTES, MergedMap
+from ..replication.uploads import Patch, Upload
+from ..runtime.rules import Action
+from ..runtime.tenancy import as_tenant, tenant_of, tenant_prefix
+from ..security.permissions import Permissions
+from ..state import StrongMap
+
+__all__ = ["admit", "check_kind", "check_upload", "check_value", "for_tenant", "served", "within_tenant"]
+
+T = TypeVar("T")
+
+MAX_VALUE_BYTES = 8 * 1024 * 1024
+"""A key must fit into one message between centre nodes."""
+_TYPES = {paths.ADD_WINS, paths.REMOVE_WINS, paths.FLAG, paths.REGISTER, paths.MULTI_VALUE, paths.COUNTER}
+"""Nobody could delete an entry of an unknown type. Text and Sequence would reach a native decoder."""
+_skip_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
+
+
+def served(maps: Mapping[str, T], name: str) -> T:
+    """Return the map `name`, or raise `PermissionDenied`."""
+    if name not in maps:
+        hint = "add it to --edge-maps there, and declare it with the same consistency on both sides"
+        raise PermissionDenied(f"the centre does not serve the map {name!r} to edges", hint=hint)
+    return maps[name]
+
+
+def admit(action: Action, target: str) -> None:
+    """Raise `PermissionDenied` unless a rule opens `target`. For the app's own code, no rule means yes."""
+    if (who := current().principal) is not None:
+        current().bindings[Permissions].check(who, action, target)
+
+
+def for_tenant(tenant: str) -> AbstractContextManager[None]:
+    """Act for the tenant that an edge names, if any. Raises `PermissionDenied` for another than its own."""
+    if (who := current().principal) is None:
+        return as_tenant(tenant) if tenant else nullcontext()
+    if tenant not in {"", who.tenant}:
+        hint = "create the edge's API key with --tenant"
+        raise PermissionDenied(f"{who} does not belong to the tenant {tenant!r}", hint=hint)
+    return nullcontext()
+
+
+@contextmanager
+def within_tenant(mapping: MergedMap[Any] | StrongMap[Any], key: str) -> Generator[str, None, None]:
+    """Act for the tenant that a key or prefix of a per-tenant map starts with, and yield the rest of it."""
+    if not mapping.per_tenant:
+        yield key
+        return
+    with for_tenant(tenant_of(key)):
+        if not key.startswith(prefix := tenant_prefix(mapping)):
+            raise PermissionDenied(f"this edge's keys of {mapping.name!r} must start with {prefix!r}")
+        yield key.removeprefix(prefix)
+
+
+def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:
+    """Raise `InvalidConfiguration` if the edge declares another mergeable type for a field."""
+    for field in ours.keys() & theirs.keys():
+        if ours[field].partition("[")[0] != theirs[field].partition("[")[0]:
+            where = f"{name}.{field}".rstrip(".")
+            raise InvalidConfiguration(
+                f"{where} is {ours[field]} in the centre, but {theirs[field]:.80} on the edge",
+                hint="run a version of the program that declares the same type",
+            )
+
+
+def check_upload(upload: Upload, prefixes: tuple[str, ...], seen: Mapping[int, int]) -> None:
+    """Raise `ProtocolError` for an upload that no honest edge sends."""
+    for writer, (after, last) in upload.spans.items():
+        if after > seen.get(writer, 0) or last <= after:
+            raise ProtocolError("an upload leaves a gap in the numbers of its writer")
+    if len({patch.key for patch in upload.patches}) < len(upload.patches):
+        raise ProtocolError("an upload names a key twice")
+    for patch in upload.patches:
+        if not patch.key.startswith(prefixes):
+            raise ProtocolError("an upload has a key that the edge does not subscribe to")
+        if len({entry[:3] for entry in patch.added if upload.includes(entry)}) < len(patch.added):
+            raise ProtocolError("an upload has an entry that the edge has not written")
+
+
+def check_value(kind: Kind[Any], key: str, patch: Patch, before: Entries) -> None:
+    """Raise `CorruptData` unless every node can read and delete what a patch adds. Unknown fields pass."""
+    if not 0 < len(key.encode()) <= MAX_KEY_BYTES:
+        raise CorruptData(f"its key must have 1 to {MAX_KEY_BYTES:,} bytes")
+    if not all(paths.head(entry[0])[-1:] in _TYPES for entry in patch.added):
+        raise CorruptData("it holds Text, a Sequence or an unknown type")
+    if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
+        raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
+    kind.check(Entries.of(patch.added))
+    for path, _, _, content in patch.added:
+        head = paths.head(path)
+        _check_depth(path[len(head) :])
+        _check_depth(content[paths.STAMP_BYTES :] if head.endswith(paths.REGISTER) else content)
+
+
+def _check_depth(encoded: bytes) -> None:
+    """Leave a margin: a value that only just decodes here would fail on a deeper stack, as in a rebuild."""
+    margin = sys.getrecursionlimit() // 2
+    if len(encoded) > margin // 2:
+        try:
+            _skip_value(b"\x91" * margin + encoded)  # Each byte opens an array of one element.
+        except RecursionError:
+            raise CorruptData("it is nested too deeply") from None

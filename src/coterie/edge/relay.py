@@ -1,0 +1,86 @@
+"""What a centre node does on behalf of an edge: it uses strong maps, and calls services and actors."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..context import Metadata, current
+from ..errors import Unsupported
+from ..ports.store import Entry, Page
+from ..runtime import Runtime
+from ..services import ServiceBlock
+from ..state import StrongMap
+from ..state.deadlines import deadline_of
+from .checks import admit, for_tenant, within_tenant
+from .protocol import BATCH_BYTES, Invoke, Read, Scan, Write
+
+__all__ = ["invoke", "read", "scan", "write"]
+
+_PAGE_KEYS = 50
+
+
+async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
+    """Leave out the time to live, which the edge's clock could not judge."""
+    if (entry := await mapping.unexpired(entry)) is None or not deadline_of(entry):
+        return entry
+    return Entry(entry.key, mapping.sealed(entry.key, mapping.opened(entry)), entry.version)
+
+
+async def read(mapping: StrongMap[Any], request: Read) -> Entry | None:
+    """Return an entry as it is stored."""
+    admit("read", mapping.name)
+    with within_tenant(mapping, request.key) as key:
+        binding, stored = mapping.locate(key)
+        return await _plain(mapping, await binding.store.get(stored))
+
+
+async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
+    """Return a small page: it stays in memory until the edge has read it."""
+    admit("read", mapping.name)
+    entries, after, room = list[Entry](), request.after, BATCH_BYTES
+    with within_tenant(mapping, request.prefix) as prefix:
+        binding, stored = mapping.locate_prefix(prefix)
+        while True:
+            page = await binding.store.scan(stored, after=after, limit=min(request.limit, _PAGE_KEYS))
+            for each in page.entries:
+                if room > 0 and (entry := await _plain(mapping, each)):
+                    entries.append(entry)
+                    room -= len(entry.value)
+            if entries or not page.more:
+                return Page(tuple(entries), page.revision, page.more or room <= 0)
+            after = page.entries[-1].key
+
+
+async def write(mapping: StrongMap[Any], request: Write) -> int:
+    """Write through the map's handle, which checks the type and keeps the indexes."""
+    admit("write", mapping.name)
+    with within_tenant(mapping, request.key) as key:
+        binding, stored = mapping.locate(key, "write")
+        if request.value is None:
+            await mapping.delete(key, expect=request.expect)
+            return 0
+        if request.expect and deadline_of(await binding.store.get(stored)):
+            raise Unsupported(f"an edge node cannot update {key!r}, because it has a time to live")
+        return await mapping.put(key, mapping.decode(Entry(stored, request.value, 0)), expect=request.expect)
+
+
+async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
+    """Call a method as the gateway does for an HTTP client, and return its encoded result."""
+    admit("call", request.target.partition("(")[0][:200])
+    dispatcher, sessions = runtime.block(ServiceBlock).dispatcher, runtime.bindings.get("sessions")
+    assert dispatcher is not None  # noqa: S101 - the node is running
+    hosted, values = dispatcher.accept(request.target, request.body)
+    method = hosted.spec
+    arguments = {each.name: value for each, value in zip(method.parameters, values, strict=True)}
+    with for_tenant(request.tenant):
+        metadata = Metadata(request.traceparent, request.idempotency_key, principal=current().principal)
+    if (tracer := runtime.operations.tracer) is not None:
+        metadata = tracer.admit(metadata, "edge nodes")
+    result = await dispatcher.invoke(
+        method,
+        method.arguments_json.type(**arguments),
+        timeout_s=timeout_s,
+        metadata=metadata,
+        session=sessions and sessions.start(),
+    )
+    return method.result.encode(result)

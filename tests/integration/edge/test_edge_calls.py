@@ -1,0 +1,95 @@
+"""An edge calls the centre's services and actors over its one connection."""
+
+import asyncio
+
+import pytest
+from edge_kit import GATES, Halls, SoldOut, Tally, Vault, app, counts, office, resync, until
+
+from coterie import (
+    DeadlineExceeded,
+    Outcome,
+    PermissionDenied,
+    Principal,
+    RemoteError,
+    Unavailable,
+    acting_as,
+    deadline,
+    idempotency_key,
+)
+from coterie.edge.centre import CentreBlock
+from coterie.errors import TooLarge, Unsupported
+from coterie.node import connect
+
+
+async def test_calls_run_in_the_centre_under_its_rules() -> None:
+    async with Halls(2, api_keys=True, max_body_bytes=1000) as c:
+        edge = await c.sensor("a", "")
+        with c.on(edge):
+            assert await office.where() == (edge.edge.status().centre, "service:a")
+            assert (
+                await asyncio.gather(*(app.client(Tally).for_key(str(n)).add() for n in range(40)))
+                == [1] * 40
+            )
+            with pytest.raises(SoldOut) as declared:
+                await office.fail(declared=True)
+            assert declared.value.left == 3
+            with pytest.raises(RemoteError, match="internal error of the centre") as bug:
+                await office.fail(declared=False)
+            assert "hunter2" not in f"{bug.value} {bug.value.remote_traceback}"
+            for error, call in (
+                (PermissionDenied, app.client(Vault).open),
+                (PermissionDenied, lambda: office.order("b/1")),
+                (TooLarge, lambda: office.where("x" * 2000)),
+                (TooLarge, lambda: office.where("x" * 5_000_000)),
+                (Unsupported, lambda: anext(office.follow())),
+            ):
+                with pytest.raises(error):
+                    await call()
+            with acting_as(Principal("user", "eve")), pytest.raises(Unsupported, match="edge's own rights"):
+                await office.where()
+            for index in (0, 1):
+                await c.move(edge, index)
+                await edge.edge.sync()
+                with idempotency_key("naïve"):
+                    assert await office.order("a/1") == 1
+        assert await app.client(Tally).for_key("7").add() == 2
+
+
+async def test_a_slow_call_delays_nothing_and_outcomes_are_true() -> None:
+    GATES.clear()
+    async with Halls() as c:
+        edge = await c.add_edge("a", "counts")
+        await edge.edge.sync()
+        with c.on(edge):
+            slow = asyncio.create_task(office.wait("cut"))
+            await until(lambda: "cut" in GATES)
+            await counts.put("a/1", 1, write=2)
+            with pytest.raises(DeadlineExceeded):
+                async with deadline(0.05):
+                    await office.wait("late")
+            await edge.edge.sleep()
+            with pytest.raises(Unavailable) as cut:
+                await slow
+            for _ in range(50):  # Enough to open a circuit breaker.
+                with pytest.raises(Unavailable, match="this edge is offline") as offline:
+                    await office.where()
+            assert (cut.value.outcome, offline.value.outcome) == (Outcome.UNKNOWN, Outcome.NOT_APPLIED)
+            await resync(edge)
+            slow = asyncio.create_task(office.wait("drained"))
+        await until(lambda: "drained" in GATES)
+        draining = asyncio.create_task(c.nodes[0].drain())
+        await until(lambda: not c.nodes[0].runtime.block(CentreBlock)._serving)
+        GATES["drained"].set()
+        assert await slow == "drained"
+        await draining
+
+
+async def test_local_services_run_offline_but_actors_never_run_on_an_edge() -> None:
+    async with Halls() as c:
+        edge = await c.again(await c.add_edge("a", ""), local_services="Office")
+        await edge.edge.sleep()
+        with c.on(edge):
+            assert (await office.where())[0] == "a"
+        async with connect(app, config=edge.config):
+            with pytest.raises(Unsupported, match="hosts no actors"):
+                await app.client(Tally).for_key("k").add()
