@@ -8,6 +8,10 @@ Or with real processes, each in its own terminal. Stop the centre for a while, a
     coterie run examples/plant.py --name hall-7 --edge ws://127.0.0.1:8000 --sync hours=hall-7/
     coterie call examples/plant.py Plant.parts
     coterie edges examples/plant.py
+
+Or under simulated faults:
+
+    coterie sim examples/plant.py --edges 2 --sync 'hours={name}/' --time 5m --universes 10
 """
 
 import asyncio
@@ -57,6 +61,14 @@ class Plant:
         return dict(totals)
 
 
+plant = app.client(Plant)
+
+
+@app.workload(clients=1, pause_s=20)
+async def manager() -> None:
+    await plant.parts()
+
+
 async def work_one_day(hall: str, day: int) -> int:
     """Record a reading for each minute of a day, without waiting for the minutes. Return the parts made."""
     start, dice = datetime(2025, 11, day, tzinfo=UTC), random.Random(f"{hall} {day}")
@@ -71,7 +83,7 @@ async def demonstrate(days: int = 30) -> None:
     from coterie.testing import Cluster
 
     async def check(when: str, expected: dict[str, int]) -> None:
-        found = await app.client(Plant).parts("2025-11")
+        found = await plant.parts("2025-11")
         print(f"{when}, the centre counts {found}")
         if found != expected:
             raise SystemExit(f"it should count {expected}")

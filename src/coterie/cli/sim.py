@@ -55,6 +55,7 @@ def _weak(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str,
         "coterie sim examples/shop.py --faults crash,partition --time 5m",
         "coterie sim examples/shop.py --weak stale-reads",
         "coterie sim examples/shop.py --from git:HEAD~1",
+        "coterie sim examples/plant.py --edges 2 --sync 'hours={name}/' --time 5m",
         "coterie sim examples/shop.py --replay 42",
     ),
 )
@@ -70,6 +71,13 @@ def _weak(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str,
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The first universe.")
 @click.option(
     "--nodes", type=click.IntRange(1, 100), default=3, show_default=True, help="Nodes in each universe."
+)
+@click.option("--edges", type=click.IntRange(0, 100), default=0, help="Edge nodes, which run the schedules.")
+@click.option(
+    "--sync",
+    multiple=True,
+    metavar="MAP=PREFIX",
+    help="What each edge syncs; {name} is its name. Repeatable.",
 )
 @click.option(
     "--faults",
@@ -122,9 +130,12 @@ def command(target: str, **options: Any) -> None:
     With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
     back, while clients of both versions are at work.
     """
+    from ..edge.disk import subscriptions
     from ..testing.simulation.program import importable
 
-    load(target, {})
+    synced = subscriptions(load(target, {})[0], ",".join(options["sync"]))
+    if bool(synced) != bool(options["edges"]):
+        raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
     app, folder = importable(target)
     old: str | None = options["old"]
     with contextlib.ExitStack() as files:
@@ -139,6 +150,8 @@ def _run(target: str, app: str, folder: str, old: tuple[str, ...], options: dict
     trial = Trial(
         app=app,
         nodes=options["nodes"],
+        edges=options["edges"],
+        sync=",".join(options["sync"]),
         duration_s=options["duration_s"],
         intensity=options["intensity"],
         faults=options["faults"],

@@ -289,6 +289,8 @@ def _options(trial: Trial) -> Iterator[str]:
     default = Trial(app=trial.app)
     if trial.nodes != default.nodes:
         yield from ("--nodes", str(trial.nodes))
+    if trial.edges:
+        yield from ("--edges", str(trial.edges), "--sync", trial.sync)
     if trial.faults != default.faults:
         yield from ("--faults", ",".join(trial.faults or ()) or "none")
     if trial.duration_s != default.duration_s:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import msgspec
@@ -41,7 +42,7 @@ class EdgeBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.edge: Edge
-        self._disk = Disk(runtime)
+        self.disk: Disk = Disk(runtime)
         self._opened = False
         self._jobs = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
@@ -54,11 +55,11 @@ class EdgeBlock(Block):
             return
         if runtime.config.edge_ca or runtime.config.edge_certificate:
             tls_context(runtime.config)
-        await self._disk.open()
-        self.edge = bindings[Edge] = Edge(runtime, self._disk)
+        await self.disk.open()
+        self.edge = bindings[Edge] = Edge(runtime, self.disk)
         self._opened = True
         bindings.update(
-            dict.fromkeys(app.declared(MergedMap).values(), EdgeAccess(runtime, self._disk, self.edge))
+            dict.fromkeys(app.declared(MergedMap).values(), EdgeAccess(runtime, self.disk, self.edge))
         )
         for name, declared in app.declared(StrongMap).items():
             store: Any = CentreStore(runtime, self.edge, name)
@@ -80,7 +81,7 @@ class EdgeBlock(Block):
         where = "" if self.runtime.node else " from another process"
         for what, declared in app.everything:
             refusal = CentreOnly(f"the {what} {declared.name!r}{where}")
-            if isinstance(declared, Hashable):
+            with suppress(TypeError):  # What cannot be hashed, such as quotas, is no handle.
                 bindings.setdefault(declared, refusal)
 
     def _actors(self) -> list[ServiceSpec]:
@@ -115,7 +116,7 @@ class EdgeBlock(Block):
     async def _keep_maintaining(self) -> None:
         while True:
             await asyncio.sleep(5)
-            await self._disk.maintain()
+            await self.disk.maintain()
 
     async def run(self) -> None:
         self._refuse_messages()
@@ -141,7 +142,7 @@ class EdgeBlock(Block):
         await self._background.stop()
         if self._opened:
             await self.edge.sleep()
-        await self._disk.storage.close()
+        await self.disk.storage.close()
 
     def status(self) -> Mapping[str, Any]:
         facts = msgspec.structs.asdict(status := self.edge.status())

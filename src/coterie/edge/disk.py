@@ -13,13 +13,13 @@ from ..errors import InvalidConfiguration, Unsupported
 from ..replication.maps import MergedMap
 from ..replication.skew import CheckedClock
 from ..replication.storage import Storage
-from ..runtime import Runtime
+from ..runtime import Declarations, Runtime
 from ..runtime.edges import parse_sync
 from ..state import StrongMap
 from .copy import Copy
 from .protocol import FIRST_WRITER, Park
 
-__all__ = ["Disk", "check_syncable"]
+__all__ = ["Disk", "check_syncable", "subscriptions"]
 
 _read_parked = record_decoder(Park, "the parked writer of an edge")
 
@@ -42,6 +42,20 @@ def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
     raise Unsupported(f"edge nodes cannot use the map {mapping.name!r}: it {reason}", hint=hint)
 
 
+def subscriptions(app: Declarations, sync: str) -> dict[str, list[str]]:
+    """Return the prefixes of each map in the setting `sync`. Raises `InvalidConfiguration`."""
+    maps, subscribed = app.declared(MergedMap), parse_sync(sync)
+    for name, prefixes in subscribed.items():
+        if name not in maps:
+            hint = f"there are: {', '.join(maps) or 'none'}; strong maps need no --sync"
+            raise InvalidConfiguration(f"sync: the app declares no eventual map {name!r}", hint=hint)
+        check_syncable(maps[name])
+        if maps[name].per_tenant and not all("/" in each for each in prefixes):
+            hint = f"start each prefix with the tenant: --sync {name}=TENANT/"
+            raise InvalidConfiguration(f"sync: the map {name!r} is kept per tenant", hint=hint)
+    return subscribed
+
+
 def _has_documents(kind: Kind[Any]) -> bool:
     return issubclass(kind.cls, Ordered) or any(map(_has_documents, kind.fields.values()))
 
@@ -51,15 +65,7 @@ class Disk:
 
     def __init__(self, runtime: Runtime) -> None:
         maps, ports = runtime.app.declared(MergedMap), runtime.ports
-        self._subscribed = parse_sync(runtime.config.sync)
-        for name in self._subscribed:
-            if name not in maps:
-                hint = f"there are: {', '.join(maps) or 'none'}; strong maps need no --sync"
-                raise InvalidConfiguration(f"sync: the app declares no eventual map {name!r}", hint=hint)
-            check_syncable(maps[name])
-            if maps[name].per_tenant and not all("/" in each for each in self._subscribed[name]):
-                hint = f"start each prefix with the tenant: --sync {name}=TENANT/"
-                raise InvalidConfiguration(f"sync: the map {name!r} is kept per tenant", hint=hint)
+        self._subscribed = subscriptions(runtime.app, runtime.config.sync)
         directory = runtime.config.edge_directory(runtime.app.name)
         families = {name: each.encrypt for name, each in maps.items()}
         self.clock: CheckedClock = CheckedClock(ports.clock)

@@ -81,6 +81,6 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
 
 
 read_upload: Callable[[bytes], Upload] = record_decoder(Upload, "an upload of an edge node")
-read_spans: Callable[[bytes], tuple[object, Spans, object]] = record_decoder(
-    tuple[msgspec.Raw, Spans, msgspec.Raw], "an upload of an edge node"
+read_spans: Callable[[bytes], tuple[object, Spans]] = record_decoder(
+    tuple[msgspec.Raw, Spans], "an upload of an edge node"
 )

@@ -126,7 +126,7 @@ async def test_nothing_else_is_reachable(company: Company) -> None:
         with pytest.raises(NotFound, match="does not export"):
             await public.hello()
         channel = connection.runtime.channels[node.address]
-        for target in ("_node.ping", "Billing.refund", "web>billing@1.2/_node.ping"):
+        for target in ("_node.ping", "_node.replica.page", "Billing.refund", "web>billing@1.2/_node.ping"):
             channel.datagram(b"all others are dead")
             with pytest.raises(Failure, match="export"):
                 await channel.request(target, b"\x90", timeout_s=60)

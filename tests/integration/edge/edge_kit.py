@@ -5,7 +5,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from coterie import Actor, AddWinsSet, App, Counter, EncryptionKeys, Principal, Quota, Role, allow, idempotent
+from coterie import (
+    Actor,
+    AddWinsSet,
+    App,
+    Counter,
+    EncryptionKeys,
+    Policy,
+    Principal,
+    Quota,
+    Role,
+    allow,
+    idempotent,
+)
 from coterie.context import current
 from coterie.node import Node, NodeConfig
 from coterie.replication.block import ReplicationBlock
@@ -37,7 +49,7 @@ class SoldOut(Exception):
     left: int
 
 
-@app.service(allow=SENSOR)
+@app.service(allow=SENSOR, policy=Policy(timeout_s=60))
 class Office:
     async def where(self, padding: str = "") -> tuple[str, str]:
         return current().node, str(current().principal)
@@ -62,7 +74,7 @@ class Vault:
     async def open(self) -> None: ...
 
 
-@app.actor(allow=SENSOR)
+@app.actor(allow=SENSOR, policy=Policy(timeout_s=60))
 class Tally(Actor[int]):
     async def add(self) -> int:
         self.state += 1
@@ -86,7 +98,7 @@ class Halls(Cluster):
     def log(self, name: str, index: int = 0) -> ReplicaLog:
         return self.nodes[index].runtime.block(ReplicationBlock).storage.log(name)
 
-    async def again(self, edge: Node, **changes: Any) -> Node:
+    async def again(self, edge: Node, /, **changes: Any) -> Node:
         """Stop an edge, and start it with other settings."""
         await edge.close()
         edge = await self._start_edge(replace(edge.config, listen="127.0.0.1:0", **changes))

@@ -370,7 +370,7 @@ async def test_the_doctor_warns_a_month_ahead_and_an_expired_key_loses_nothing()
 
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
     lies = {
-        "malformed": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, {}),
+        "not readable": Changes([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, {}),
         "does not subscribe": Changes([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, {}),
         "AttributeError": None,
         r"\x1b[2J": Unavailable("\x1b[2J"),

@@ -64,9 +64,8 @@ async def test_a_slow_call_delays_nothing_and_outcomes_are_true() -> None:
             slow = asyncio.create_task(office.wait("cut"))
             await until(lambda: "cut" in GATES)
             await counts.put("a/1", 1, write=2)
-            with pytest.raises(DeadlineExceeded):
-                async with deadline(0.05):
-                    await office.wait("late")
+            with pytest.raises(DeadlineExceeded), deadline(0.05):
+                await office.wait("late")
             await edge.edge.sleep()
             with pytest.raises(Unavailable) as cut:
                 await slow

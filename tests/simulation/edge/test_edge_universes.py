@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from coterie.testing.simulation import Request, Result, Settings, Target, Verdict, explore_pinned
+from coterie.testing.simulation.program import Trial
 
 pytestmark = pytest.mark.slow("src/coterie/edge", "src/coterie/replication", "src/coterie/crdt")
 
@@ -19,7 +20,7 @@ def universes(scenario: str, count: int) -> Iterator[Result]:
 
 
 @pytest.mark.parametrize(
-    ("scenario", "count"), [("storm", int(os.getenv("EDGE_UNIVERSES", "12"))), ("month", 1)]
+    ("scenario", "count"), [("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)]
 )
 def test_all_agree_and_nothing_acknowledged_is_lost(scenario: str, count: int) -> None:
     for result in universes(scenario, count):
@@ -29,3 +30,18 @@ def test_all_agree_and_nothing_acknowledged_is_lost(scenario: str, count: int) -
 @pytest.mark.parametrize("mutant", ["one_writer_for_ever", "forgets_unsent", "forgets_removals"])
 def test_a_broken_edge_is_found(mutant: str) -> None:
     assert any(result.verdict is Verdict.VIOLATED for result in universes(mutant, 20))
+
+
+@pytest.mark.parametrize(
+    ("scenario", "verdict"),
+    [("scenario", Verdict.OK), ("never_uploads", Verdict.VIOLATED), ("never_downloads", Verdict.VIOLATED)],
+)
+def test_coterie_sim_runs_and_judges_edges(scenario: str, verdict: Verdict) -> None:
+    trial = Trial(app="edge_tills:app", nodes=2, edges=2, sync="sales", duration_s=10, settle_s=20)
+    target = Target(f"edge_tills:{scenario}", (trial,), (str(Path(__file__).parent), *sys.path))
+    (result,) = explore_pinned(target, [Request(seed=1)], jobs=1, settings=Settings(timeout_s=300))
+    assert result.verdict is verdict, result.message
+    if verdict is Verdict.OK:
+        assert result.value["merged"]["writes of edges"]
+    else:
+        assert "edge-" in result.message

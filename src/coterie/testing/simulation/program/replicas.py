@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,7 @@ from ....crdt import Delta, Dot, Entries, render
 from ....replication.access import Access
 from ....replication.block import ReplicationBlock
 from ....replication.local import State
-from ....replication.log import Mutator
+from ....replication.log import Mutator, ReplicaLog
 from ....replication.maps import MergedMap
 from ....runtime import Block, Kind, Observer, Operation
 from ...history import MODELS
@@ -71,7 +71,7 @@ class ReplicaLedger(Observer):
         if block.storage is not None:
             self._nodes[socket.gethostname()] = block
             for log in block.storage.logs.values():  # Garbage collection writes, too.
-                vars(log)["write"] = partial(self._write, log.write)
+                vars(log)["write"] = self.recorded(log)
 
     def _write(self, write: Any, key: str, mutate: Mutator, *more: Any, **options: Any) -> Any:
         def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
@@ -109,6 +109,14 @@ class ReplicaLedger(Observer):
         """Count a check, and keep the first broken promise."""
         self.checks[promise] += 1
         self.broken = self.broken or broken
+
+    def recorded(self, log: ReplicaLog) -> Callable[[str, Mutator], Awaitable[tuple[Entries, Dot | None]]]:
+        """Return `log.write`, with each write added to the history of its key."""
+        return partial(self._write, log.write)
+
+    def node(self, host: str) -> ReplicationBlock | None:
+        """Return the replicas of a host."""
+        return self._nodes.get(host)
 
     async def settle(self) -> None:
         """Wait until all replicas agree and reflect every acknowledged write, or note that they do not."""

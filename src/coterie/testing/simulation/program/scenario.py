@@ -28,6 +28,7 @@ from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import World
 from .broken import Broken
 from .clients import Client, raise_failure
+from .edges import Edges
 from .events import EventLedger
 from .judge import judge
 from .judge_actors import ActorJudge
@@ -56,6 +57,9 @@ class Trial:
     app: str
     """`module:attribute`."""
     nodes: int = 3
+    edges: int = 0
+    sync: str = ""
+    """What each edge subscribes to. `{name}` stands for its name."""
     duration_s: float = 60.0
     """How long faults happen, in virtual seconds."""
     intensity: int = 1
@@ -94,6 +98,7 @@ class Stage:
         self.events: EventLedger = EventLedger(store, app.name, self.notebook)
         store.follow(self.events)
         self.replicas: ReplicaLedger | None = ReplicaLedger(self) if "replication" in app.features else None
+        self.edges: Edges | None = Edges(self, self.replicas) if trial.edges and self.replicas else None
         self.actors: ActorJudge = ActorJudge(store, self.notebook)
         if "actors" in app.features:
             store.follow(self.actors)
@@ -164,7 +169,11 @@ async def _run(stage: Stage) -> dict[str, Any]:
     for client in clients:
         await world.start(client.name, client.main)
     await world.start(OBSERVER, observer.main)
-    async with _faults(stage, [*members.first, stage.engine.name], [client.name for client in clients]):
+    hosts = [*members.first, stage.engine.name]
+    if stage.edges is not None:
+        await stage.edges.start(members.first)
+        hosts += stage.edges.names
+    async with _faults(stage, hosts, [client.name for client in clients]):
         upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
         end_s = world.time + trial.duration_s
         while world.time < end_s and not _has_failed(clients, observer):  # noqa: ASYNC110 - it has an end
@@ -179,6 +188,8 @@ async def _run(stage: Stage) -> dict[str, Any]:
     if not _has_failed(clients, observer):
         await _settle(stage, clients)
     if not _has_failed(clients, observer):
+        if stage.edges is not None:
+            await stage.edges.settle()
         if stage.replicas is not None:
             await stage.replicas.settle()
         await _final_look(stage, observer)
@@ -187,7 +198,8 @@ async def _run(stage: Stage) -> dict[str, Any]:
 
 
 async def _node(stage: Stage) -> None:
-    await run_node(stage.engine, stage.trial.app, watch=stage.watch(socket.gethostname()))
+    served = stage.edges.served() if stage.edges else ""
+    await run_node(stage.engine, stage.trial.app, watch=stage.watch(socket.gethostname()), edge_maps=served)
 
 
 @asynccontextmanager

@@ -1,0 +1,108 @@
+"""The edge nodes of a universe. They run the app's schedules, and must agree with the centre at the end."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ....crdt import Dot, Entries
+from ....edge.block import EdgeBlock
+from ....edge.disk import subscriptions
+from ....replication.log import Mutator
+from ....replication.maps import MergedMap
+from ....runtime import Block
+from ....state import StrongMap
+from ..nodes import Watch, load_app, run_edge
+from .broken import Broken
+
+if TYPE_CHECKING:
+    from .replicas import ReplicaLedger
+    from .scenario import Stage
+
+__all__ = ["Edges"]
+
+_RECONNECT_S = 150.0
+"""An edge may wait a minute for an answer, a minute for a current node, and 30 s between attempts."""
+
+
+class Edges:
+    """Adds the writes of edges to the ledger, which then checks that the centre has them."""
+
+    def __init__(self, stage: Stage, ledger: ReplicaLedger) -> None:
+        self.names: list[str] = [f"edge-{number + 1}" for number in range(stage.trial.edges)]
+        self._stage, self._ledger = stage, ledger
+        self._synced = subscriptions(stage.app, stage.trial.sync)
+        self._blocks: dict[str, EdgeBlock] = {}
+
+    def served(self) -> str:
+        """Return `edge_maps` for the calling host, which may run an old version of the app."""
+        app = load_app(self._stage.engine, self._stage.trial.app)
+        return ",".join(
+            [*(name for name in app.declared(MergedMap) if name in self._synced), *app.declared(StrongMap)]
+        )
+
+    async def start(self, centre: Sequence[str]) -> None:
+        """Start a host for each edge."""
+        stage, attach = self._stage, self._attach
+
+        class Recording(Block):
+            name = "recording"
+
+            async def open(self) -> None:
+                attach(self.runtime.block(EdgeBlock))
+
+        run = partial(run_edge, watch=Watch(blocks=(Recording,)))
+        for name in self.names:
+            sync = stage.trial.sync.replace("{name}", name)
+            await stage.world.start(name, run, stage.engine, stage.trial.app, centre, sync)
+
+    def _attach(self, block: EdgeBlock) -> None:
+        self._blocks[socket.gethostname()] = block
+        for copy in block.disk.copies.values():
+            vars(copy.log)["write"] = partial(self._write, self._ledger.recorded(copy.log))
+
+    async def _write(
+        self,
+        write: Callable[[str, Mutator], Awaitable[tuple[Entries, Dot | None]]],
+        key: str,
+        mutate: Mutator,
+    ) -> tuple[Entries, Dot | None]:
+        ledger = self._ledger
+        noted = ledger.book.begin(socket.gethostname(), "update", key)
+        entries, dot = await write(key, mutate)
+        if dot is not None:
+            ledger.book.ok(noted, f"{len(entries)} entries")
+            ledger.book.add(noted, ledger.book.merged)
+            recorded = ledger.keys[key].writes[dot]
+            recorded.acknowledged, recorded.quorum = noted, 0  # No centre node has it yet.
+            ledger.checks["writes of edges"] += 1
+        return entries, dot
+
+    async def settle(self) -> None:
+        """Wait until each edge has agreed with a centre node, or note that one does not."""
+        world, waiting = self._stage.world, dict.fromkeys(self.names, "")
+        end_s = world.time + self._stage.trial.settle_s + _RECONNECT_S
+        while waiting and world.time < end_s:
+            for name in waiting:
+                world.revive(name)
+            await asyncio.sleep(0.37)  # Out of step with schedules, which keep writing.
+            waiting = {name: problem for name in waiting if (problem := self._problem(name))}
+        for name, problem in waiting.items():
+            self._ledger.broken = self._ledger.broken or Broken("merged maps: edges", f"{name} {problem}")
+
+    def _problem(self, host: str) -> str:
+        if (block := self._blocks.get(host)) is None or not self._stage.world.host(host).running:
+            return "does not start"
+        status = block.edge.status()
+        centre = self._ledger.node(status.centre)
+        if centre is None or centre.storage is None or status.pending_keys:
+            return f"does not sync: {status.problem or 'changes are still waiting'}"
+        for name, copy in block.disk.copies.items():
+            prefixes = tuple(f"{name}/{each}" for each in copy.subscribed)
+            for key in self._ledger.keys:
+                if key.startswith(prefixes) and copy.log.get(key) != centre.storage.log(name).get(key):
+                    return f"differs from {status.centre} in {key!r}"
+        return ""
