@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import TypeAlias
 
 import msgspec
@@ -76,7 +76,7 @@ class Table:
             start = self._firsts[index] if index < len(self._firsts) else None
             yield from rows
 
-    def written_by(self, writers: set[int]) -> Iterator[str]:
+    def written_by(self, writers: Collection[int]) -> Iterator[str]:
         """Yield all keys that have an entry of `writers`, and perhaps a few others. It decodes nothing."""
         search = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(each)) for each in writers)).search
         for page in self._pages:

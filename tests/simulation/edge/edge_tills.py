@@ -21,8 +21,8 @@ orders = app.map("orders", int)
 @app.service
 class Office:
     @idempotent
-    async def order(self, id: str) -> None:
-        await orders.update(id, lambda count: count + 1, default=0)
+    async def order(self, key: str) -> None:
+        await orders.update(key, lambda count: count + 1, default=0)
 
 
 @app.every(3)
