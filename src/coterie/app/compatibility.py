@@ -156,7 +156,11 @@ def _merged_maps(old: App, new: App) -> Iterator[Change]:
         what, a, b = f"the map {name!r}", before[name], after[name]
         yield from _protection(what, a, b)
         if a.logs != b.logs:
-            yield Change(Verdict.BREAKS, what, "its consistency or partitioning has changed: use a new name")
+            yield Change(
+                Verdict.BREAKS,
+                what,
+                "its consistency or partitioning has changed: use a new name, or convert a backup",
+            )
         elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
             yield Change(Verdict.BREAKS, what, f"new nodes will not start beside old ones: {reason}")
         else:

@@ -14,7 +14,7 @@ from ..node.data_file import DataFile
 from ..replication.backup import Backup, install, new_backup, replicas_in, roster_in
 from ..replication.directories import IMPORTED, replicas_directory
 from ..replication.maps import MergedMap
-from ..replication.roster import ReplicaState
+from ..replication.roster import ReplicaState, digest_of
 
 __all__ = ["compare_replicas", "importing_replica", "local_replicas"]
 
@@ -42,7 +42,9 @@ async def importing_replica(
     app: App, config: NodeConfig, file: DataFile, *, replace: bool
 ) -> AsyncIterator[int]:
     """Yield how many keys `file` has. If the `async with` succeeds, leave them for the nodes to merge."""
-    root, name = replicas_directory(app.name, config), file.end.checksum[:12]
+    root = replicas_directory(app.name, config)
+    layouts = sorted((name, each.logs) for name, each in app.declared(MergedMap).items())
+    name = f"{digest_of((file.end.checksum, layouts)):012x}"
     if not app.declared(MergedMap):
         raise InvalidConfiguration(
             "the file has eventual or causal maps, but the app declares none", hint="add --engine-only"
@@ -54,7 +56,7 @@ async def importing_replica(
         )
     async with new_backup(app, SystemEntropy(), file.replica()) as saved:  # This checks keys and types.
         yield len(saved)
-    await install(root, name, file.replica())
+        await install(root, name, saved.records())
 
 
 async def compare_replicas(app: App, config: NodeConfig, file: DataFile) -> tuple[int, int, int]:

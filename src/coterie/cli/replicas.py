@@ -317,6 +317,7 @@ def backup(target: str, file: Path, partial: bool, json_: bool, **options: Any) 
                 outcome=Outcome.NOT_APPLIED,
             )
         async with new_backup(app, runtime.ports.entropy) as merged:
+            merged.check_layouts(found.block.roster)
             for node, report in found.reports.items():
                 for log, state in report.logs.items():
                     if merged.lacks(log, state.seen):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
+from ..codec.encryption import key_id
 from ..crdt import VersionVector
-from ..errors import Conflict
+from ..errors import Conflict, CorruptData
 from ..ports import Entropy
 from ..runtime import Declarations
 from .block import ReplicationBlock, families_of, read_roster
@@ -17,8 +19,8 @@ from .directories import IMPORTED
 from .history import Numbers
 from .journal import Journal, Record, sync_directory
 from .maps import MergedMap
-from .roster import Roster
-from .schema import check_stored, check_types, incompatible
+from .roster import CAUSAL, ReplicaState, Roster
+from .schema import check_layout, check_stored, check_types, incompatible
 from .storage import Storage, family_of, is_in_use
 from .table import Table, add_rows
 
@@ -47,16 +49,27 @@ def roster_in(root: Path) -> tuple[Roster, set[str]]:
 class Backup:
     """A temporary replica into which others are merged. Encrypted maps stay encrypted in its files."""
 
-    def __init__(self, storage: Storage, entropy: Entropy) -> None:
+    def __init__(self, storage: Storage, maps: Mapping[str, MergedMap[Any]], entropy: Entropy) -> None:
+        self._maps = maps
         self._storage = storage
         self._entropy = entropy
 
     def __len__(self) -> int:
-        return sum(len(log.table) for log in self._storage.logs.values())
+        tables = (
+            (name, self._storage.log(log).table) for name, each in self._maps.items() for log in each.logs
+        )
+        return sum(1 for name, table in tables for _ in table.items(f"{name}/"))
 
     def lacks(self, log: str, seen: Numbers) -> bool:
         """Return whether the app declares `log`, and `seen` covers changes that are not here."""
-        return family_of(log) in self._storage.families and not self._storage.log(log).seen.dominates(seen)
+        declared = any(log in each.logs for each in self._maps.values())
+        return declared and not self._storage.log(log).seen.dominates(seen)
+
+    def check_layouts(self, roster: Roster) -> None:
+        """Raise `InvalidConfiguration` if a node keeps a map in other logs, which the backup would miss."""
+        for node in roster.records.values():
+            if node.state < ReplicaState.STOPPED:
+                check_layout(self._maps, node, f"the node {node.name}")
 
     async def add_directories(self, root: Path) -> None:
         """Merge the replicas in `root`. Raises `Conflict` if a node uses one, and `CorruptData`."""
@@ -69,6 +82,11 @@ class Backup:
             try:
                 await other.load()
                 check_stored(own, other)
+                if "roster" in other.meta:
+                    owner, nodes = read_roster(other.meta["roster"])
+                    check_layout(
+                        self._maps, next(each for each in nodes if each.name == owner), str(directory)
+                    )
             finally:
                 await other.close()
             for name, log in other.logs.items():
@@ -108,18 +126,67 @@ class Backup:
 async def new_backup(
     app: Declarations, entropy: Entropy, records: Iterable[Record] = ()
 ) -> AsyncIterator[Backup]:
-    """Open a backup of the maps that `app` declares, which holds `records` at first."""
+    """Open a backup of the maps that `app` declares, which holds `records` at first.
+
+    A map that had another consistency or partitioning in `records` is converted to the declared one.
+    """
+    maps = app.declared(MergedMap)
+    families = families_of(maps.values())
+
+    def noted(record: Record) -> Record:
+        """Also load the logs that the maps had before."""
+        family = family_of(record[0])
+        if family not in families:
+            candidates = [each for name, each in maps.items() if family in {name, CAUSAL}]
+            keys = next((each.encrypt for each in candidates if each.encrypt), None)
+            if candidates and (keys or not key_id(record[1])):
+                families[family] = keys if key_id(record[1]) else None
+        return record
+
     with TemporaryDirectory(prefix="coterie-") as folder:
-        directory = await install(Path(folder), "backup", records)
-        storage = Storage(
-            directory, families_of(app.declared(MergedMap).values()), entropy=entropy, now=float
-        )
+        directory = await install(Path(folder), "backup", map(noted, records))
+        storage = Storage(directory, families, entropy=entropy, now=float)
         try:
             await storage.open()
-            await check_types(app.declared(MergedMap), storage, Roster(), ())
-            yield Backup(storage, entropy)
+            for each in maps.values():
+                _convert(storage, each)
+            for name in storage.logs.keys() - {log for each in maps.values() for log in each.logs}:
+                del storage.logs[name]
+            await check_types(maps, storage, Roster(), ())
+            yield Backup(storage, maps, entropy)
         finally:
             await storage.close()
+
+
+def _convert(storage: Storage, mapping: MergedMap[Any]) -> None:
+    """Copy the keys of a map to the logs that it declares, with their dots and the version vectors.
+
+    A map that leaves the causal log keeps an unused copy there. Without it, a node of the old version that
+    merged this backup would conclude that the keys were deleted.
+    """
+    prefix = f"{mapping.name}/"
+    sources = [log for name, log in storage.logs.items() if family_of(name) == mapping.name]
+    if not sources and any(storage.log(CAUSAL).table.items(prefix)):
+        sources = [storage.log(CAUSAL)]
+    if not sources or any(log.name in mapping.logs for log in sources):
+        return
+    if (
+        (keys := mapping.encrypt)
+        and not keys.accept_plaintext
+        and not storage.families[family_of(sources[0].name)]
+    ):
+        raise CorruptData(
+            f"the map {mapping.name!r} is not encrypted in the backup",
+            hint="it may be forged; to read older data, use EncryptionKeys(..., accept_plaintext=True)",
+        )
+    for target in map(storage.log, mapping.logs):
+        for key, _ in target.table.items(prefix):  # The unused copy from an earlier conversion.
+            target.table.set_packed(key, None)
+        for source in sources:
+            target.seen.join(source.seen)
+    for source in sources:
+        for key, packed in source.table.items(prefix):
+            storage.log(mapping.log_name(key)).table.set_packed(key, packed)
 
 
 async def install(root: Path, name: str, records: Iterable[Record]) -> Path:

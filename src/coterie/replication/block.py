@@ -31,8 +31,8 @@ from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import Counters, Messenger
 from .remote import ReplicaServer
-from .roster import IN_CAUSAL_LOG, Replica, ReplicaState, Roster
-from .schema import check_types, incompatible
+from .roster import Replica, ReplicaState, Roster
+from .schema import check_layout, check_types, incompatible
 from .skew import CheckedClock
 from .storage import Storage, family_of
 from .sync import Synchronizer, exchange_rosters
@@ -104,7 +104,7 @@ class ReplicationBlock(Block):
         await self._meet(self._strangers())
         running = [each for each in self.roster.records.values() if each.id in self._membership.view.members]
         for record in running:
-            self._check_layout(record, f"the node {record.name}")
+            check_layout(self.maps, record, f"the node {record.name}")
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
         await Orphans(self.runtime, storage).adopt()  # The first reads must see what was imported.
         if causal:
@@ -117,19 +117,10 @@ class ReplicationBlock(Block):
         name, records = read_roster(storage.meta["roster"])
         self.roster.merge(records)
         former = next(record for record in records if record.name == name)
-        self._check_layout(former, str(storage.directory))
+        check_layout(self.maps, former, str(storage.directory))
         if not self.runtime.config.name and name != self.runtime.name:
             self._seed = former.seed
             self.roster.mark(name, ReplicaState.FORGOTTEN)  # This node has all its data.
-
-    def _check_layout(self, other: Replica, where: str) -> None:
-        for name, each in self.maps.items():
-            ours, theirs = _layout(each.layout), _layout(other.maps.get(name, each.layout))
-            if ours != theirs:
-                raise InvalidConfiguration(
-                    f"the map {name!r} is declared as {ours}, but {where} has it as {theirs}",
-                    hint="restore the declaration; to change it, declare a new map and copy the values over",
-                )
 
     async def run(self) -> None:
         if self.storage is None or self.sync is None:
@@ -375,12 +366,6 @@ class ReplicationBlock(Block):
         await self.messenger.channels.close()
         if self.storage is not None:
             await self.storage.close()
-
-
-def _layout(replicas: int) -> str:
-    if replicas == IN_CAUSAL_LOG:
-        return "causal"
-    return "eventual with replicas=N" if replicas else "eventual on every node"
 
 
 def families_of(maps: Iterable[MergedMap[Any]]) -> dict[str, EncryptionKeys | None]:

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 from ..codec import ENCODER, record_decoder
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
 from ..errors import InvalidConfiguration, Unavailable
-from .roster import Replica, Roster
+from .roster import IN_CAUSAL_LOG, Replica, Roster
 from .storage import Storage
 
 if TYPE_CHECKING:
     from .maps import MergedMap
 
-__all__ = ["check_stored", "check_types", "incompatible"]
+__all__ = ["check_layout", "check_stored", "check_types", "incompatible"]
 
 _KEY = "shapes"
 _read = record_decoder(dict[str, Shape], "the types of a replica")
@@ -31,6 +31,24 @@ def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
         f"the type of the map {name!r} is incompatible with that of {other}: {reason}",
         hint="restore the type; to change it, declare a map or field with a new name and copy the values",
     )
+
+
+def check_layout(maps: Mapping[str, MergedMap[Any]], other: Replica, where: str) -> None:
+    """Raise `InvalidConfiguration` if a node declared a map with another consistency or partitioning."""
+    for name, each in maps.items():
+        ours, theirs = _layout(each.layout), _layout(other.maps.get(name, each.layout))
+        if ours != theirs:
+            raise InvalidConfiguration(
+                f"the map {name!r} is declared as {ours}, but {where} has it as {theirs}",
+                hint="restore the declaration; to change it, run `coterie maps backup` with the old program, "
+                "stop all nodes, move their replicas away, and run `coterie data import` with the new one",
+            )
+
+
+def _layout(replicas: int) -> str:
+    if replicas == IN_CAUSAL_LOG:
+        return "causal"
+    return "eventual with replicas=N" if replicas else "eventual on every node"
 
 
 async def check_types(

@@ -134,6 +134,36 @@ def test_a_backup_of_running_nodes_survives_the_loss_of_all_disks(shell: Shell) 
     assert shell("map get", "stock", "tea") == "5\n"  # --replace has left the engine alone.
 
 
+def test_a_backup_converts_maps_to_another_consistency_and_back(shell: Shell) -> None:
+    def convert(program: str, file: str) -> subprocess.Popen[bytes]:
+        shell("maps backup", file)
+        shell.change(PROGRAM, program)
+        assert "is declared as" in shell("maps backup", "empty.data", code=2)
+        stop(node)
+        assert "is declared as" in shell("data export", "empty.data", code=2)
+        shutil.rmtree(".coterie/shop.replicas")
+        if "accept_plaintext" in program:
+            shell.change(PROGRAM, program.replace("=True", "=False"))
+            assert "not encrypted" in shell("data import", file, code=1)
+            shell.change(PROGRAM, program)
+        shell("data import", file)
+        return shell.node("a")
+
+    node = shell.node("a")
+    shell.fill()
+    changed = (
+        PROGRAM.replace('"causal"', '"eventual"')
+        .replace('"eventual", replicas=1', '"causal", encrypt=keys')
+        .replace('"eventual")', '"eventual", replicas=2)')
+        .replace('UaE")', 'UaE", accept_plaintext=True)')
+    )
+    node = convert(changed, "first.data")
+    assert shell.values() == VALUES
+    shell("map delete", "cards", "ada")
+    convert(PROGRAM, "second.data")
+    assert shell.values() == VALUES | {"cards": {}}
+
+
 def test_an_export_has_all_maps_and_an_import_undoes_nothing(shell: Shell) -> None:
     nodes = shell.node("a"), shell.node("b")
     shell.fill()
