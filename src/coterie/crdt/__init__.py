@@ -7,7 +7,16 @@ from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
 from .sequences import Sequence, Text
 from .sets import AddWinsSet, RemoveWinsSet
-from .untyped import collect, conflicts, delete, is_absent, leaves_garbage, may_have_garbage, render
+from .untyped import (
+    collect,
+    conflicts,
+    delete,
+    is_absent,
+    leaves_garbage,
+    may_have_garbage,
+    meets_collected,
+    render,
+)
 
 __all__ = [
     "EMPTY",
@@ -35,6 +44,7 @@ __all__ = [
     "leaves_garbage",
     "may_have_garbage",
     "meet",
+    "meets_collected",
     "merge",
     "pack",
     "render",

@@ -98,6 +98,15 @@ class Counter(Mergeable):
         needed = {self._tombstone(entry[1], read_total(entry[3])[0]) for entry in self._totals()}
         return [entry for entry in self._entries.under(self._kind.path + RESET) if entry[0] not in needed]
 
+    def _miscounts(self, entry: Entry, sender_saw: VersionVector, seen: VersionVector) -> bool:
+        """Return whether an entry from a forgotten node would count wrongly here, where `seen` was seen."""
+        path, entries = self._kind.path, self._entries
+        if entry[0] != path:  # A reset or a fold misses the totals that were folded here.
+            return not all(sender_saw.covers(each[1:3]) for each in entries.at(path + FOLDED))
+        run = entry[1], read_total(entry[3])[0]
+        held = entries.at(self._tombstone(*run)) or any(each[1] == entry[1] for each in entries.at(path))
+        return seen.covers(run) and not held
+
     def _fold(self, stable: VersionVector, ended: Container[int]) -> None:
         """Take one of two steps that replace the totals of `ended` writers with their sum.
 

@@ -125,7 +125,9 @@ class Document:
         """Prepare for edits by the writer of `draft`."""
         if self._base is None:
             self._salt = _hash(*draft.dot)
-        if self._writer != draft.dot[0]:
+        if self.stranded:  # They may hold operations of this writer, whose ids must not be used again.
+            self.loro.peer_id = _hash(_hash(*draft.dot), self._salt)
+        elif self._writer != draft.dot[0]:
             self._writer = draft.dot[0]
             self.loro.peer_id = _hash(self._writer, self._salt)
         self._before, self._length = self.loro.oplog_vv, len(self.items)

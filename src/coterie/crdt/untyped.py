@@ -11,14 +11,23 @@ from ..errors import CorruptData
 from . import paths
 from .counters import Counter
 from .dots import Dot, VersionVector
-from .entries import Delta, Draft, Entries
+from .entries import Delta, Draft, Entries, merge
 from .kinds import Kind, Mergeable
 from .paths import STAMP_BYTES, TOMBSTONE
 from .registers import Flag, MultiValue, Register
 from .sequences import Ordered, Sequence, Text, has_loro
 from .sets import AddWinsSet, RemoveWinsSet
 
-__all__ = ["collect", "conflicts", "delete", "is_absent", "leaves_garbage", "may_have_garbage", "render"]
+__all__ = [
+    "collect",
+    "conflicts",
+    "delete",
+    "is_absent",
+    "leaves_garbage",
+    "may_have_garbage",
+    "meets_collected",
+    "render",
+]
 
 _TYPES: dict[bytes, type[Mergeable]] = {
     cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet, Sequence, Text)
@@ -102,6 +111,24 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
             if any(entry[3] == TOMBSTONE for entry in entries.under(head)):
                 return True
         elif head[-1:] not in _WITHOUT_TOMBSTONES:
+            return True
+    return False
+
+
+def meets_collected(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> bool:
+    """Return whether our unsent writes to a key may depend on something that the other side has collected."""
+    for value in _values(ours):
+        kind, unsent = value._kind, [entry for entry in value._own() if not they_saw.covers(entry[1:3])]
+        other = kind.view(theirs)
+        if isinstance(other, Counter):
+            harmful = any(other._miscounts(entry, we_saw, they_saw) for entry in unsent)
+        elif isinstance(other, Ordered):
+            harmful = not set(unsent).isdisjoint(kind.view(merge(ours, we_saw, theirs, they_saw))._stranded())
+        else:
+            harmful = isinstance(other, RemoveWinsSet) and any(
+                content != TOMBSTONE and not theirs.at(path) for path, _, _, content in unsent
+            )
+        if harmful:
             return True
     return False
 

@@ -23,6 +23,7 @@ from .history import Numbers
 from .log import ReplicaLog
 from .messenger import TIMEOUT_S
 from .remote import LOAN_S
+from .roster import ReplicaState
 from .storage import Storage
 from .sync import Synchronizer
 
@@ -35,8 +36,22 @@ COLLECT_S = 10.0
 MAX_KEYS = 20_000
 """How many changed keys of a log are remembered, and how many others a round scans."""
 _SLICE = 200
+_SAME_BOOT_S = 0.5
 _FIRST_EDGE_WRITER = 2**62
-_read_writers = record_decoder(tuple[int, list[int]], "the former writers of a replica")
+
+
+class _Writers(msgspec.Struct, frozen=True, array_like=True):
+    """The writers that a directory has used, and where it was at the time."""
+
+    ended: list[int]
+    active: list[int]
+    lock: tuple[int, int]
+    """The inode and the change time of its lock file. A copy of the files has others."""
+    booted: float
+    """When the machine booted. A clone of the disk runs on another machine."""
+
+
+_read_writers = record_decoder(_Writers, "the former writers of a replica")
 
 
 class Barrier(msgspec.Struct, frozen=True, array_like=True):
@@ -100,11 +115,29 @@ class Collector:
             for log in each.logs if leaves_garbage(each.kind) else ():
                 maps.setdefault(log, []).append(name)
         self._backlogs = [_Backlog(sync.log(log), names) for log, names in maps.items()]
-        # A copy of the directory must not declare writers ended: the original may still be using them.
-        self._inode = (storage.directory / "lock").stat().st_ino
-        inode, writers = _read_writers(storage.meta["writers"]) if "writers" in storage.meta else (0, [])
-        self._writers = set(writers if inode == self._inode else ())
+        lock = (storage.directory / "lock").stat()
+        self._lock = lock.st_ino, lock.st_ctime_ns
+        self._writers = set(self._ended_writers())
         block.messenger.serve("barrier", list[str], self._barrier)
+
+    def _booted(self) -> float:
+        clock = self._block.runtime.ports.clock
+        return clock.time() - clock.boottime()
+
+    def _ended_writers(self) -> list[int]:
+        """Return the writers of earlier starts whose totals are safe to fold."""
+        if "writers" not in self._storage.meta:
+            return []
+        saved, roster = _read_writers(self._storage.meta["writers"]), self._block.roster
+        if saved.lock == self._lock and abs(saved.booted - self._booted()) < _SAME_BOOT_S:
+            return saved.ended + saved.active  # The kernel gave us their lock, so their process is gone.
+        # This may be a copy, which looks like a reboot. The original may still be adding to its totals.
+        # It may also be folding them, and only a peer that both must ask can prevent two folds.
+        others = [each for each in roster.records.values() if each.state < ReplicaState.FORGOTTEN]
+        former_self = not self._block.runtime.config.name  # A node without a name still lists its last start.
+        if len(others) <= former_self:
+            return []
+        return saved.ended + (saved.active if self._storage.journal.sealed else [])
 
     async def run_round(self) -> None:
         """Collect what is stable by now. A log is skipped while one of its replicas does not answer."""
@@ -126,9 +159,13 @@ class Collector:
     async def _save_writers(self) -> None:
         logs = [backlog.log for backlog in self._backlogs]
         self._writers &= {writer for log in logs for writer in log.seen}
-        self._writers |= {writer for log in logs for writer in (log.writer, log.lent_writer)}
+        active = {writer for log in logs for writer in (log.writer, log.lent_writer)}
+        self._writers |= active
         if logs:
-            await self._storage.put_meta("writers", ENCODER.encode((self._inode, sorted(self._writers))))
+            saved = _Writers(
+                sorted(self._writers - active), sorted(active), self._lock, round(self._booted(), 1)
+            )
+            await self._storage.put_meta("writers", ENCODER.encode(saved))
 
     async def _barrier(self, names: list[str]) -> list[Barrier]:
         logs = [self._sync.log(name) for name in names]

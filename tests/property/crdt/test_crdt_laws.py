@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
+import random
 from collections import OrderedDict
 from typing import Any
 
@@ -68,6 +70,21 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
+
+
+def test_a_text_stays_editable_when_nodes_collect_without_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(History, "judge", lambda *_: None)  # Stranded edits are not in the model.
+    for seed in range(25):
+        draw, history = random.Random(seed), History("sequence" if seed % 2 else "text", [])
+        for _ in range(50):
+            action, node = draw.choice(ACTIONS), history.nodes[at := draw.randrange(3)]
+            length = len(history.kind.view(node.entries))
+            if action == "collect":
+                history.write(node, functools.partial(crdt.collect, node.entries, stable=node.seen))
+            else:
+                history.step(action, at, draw.randrange(100))
+            assert action != "add" or len(history.kind.view(node.entries)) == length + 1
+        history.settle()
 
 
 MUTANTS = [

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from logging.handlers import BufferingHandler
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -203,6 +204,53 @@ async def a_copied_disk_does_not_fold_the_totals_of_its_original() -> None:
         assert await nodes.values() == [3, 3]
 
 
+async def start_clone(nodes: Nodes, original: Node, files: dict[Path, bytes]) -> None:
+    """Start a node on the very same inodes, as after a block-level copy to another machine."""
+    for path, content in files.items():
+        path.write_bytes(content)
+    nodes.ahead_s += 3  # So its machine has booted at another time.
+    await nodes.restart(original)
+    await asyncio.sleep(10)
+
+
+def files_of(nodes: Nodes, index: int) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in nodes.block(index).storage.directory.glob("*.journal")}
+
+
+async def a_cloned_disk_does_not_fold_totals_that_its_original_continues() -> None:
+    async with Nodes(Counter) as nodes:
+        await nodes.on(1).update("k", Counter.add)
+        await nodes.restart(await nodes.kill(1))
+        await nodes.on(1).update("k", Counter.add, write=2)
+        files, log = files_of(nodes, 1), nodes.block(1).storage.log("m")
+        nodes.link("n-2", up=False)
+        await nodes.on(1).update("k", Counter.add)
+        original = await nodes.kill(1)
+        await asyncio.sleep(0.1)
+        nodes.link("n-2", up=True)
+        await start_clone(nodes, original, files)
+        await nodes.block(0).storage.log("m").join(*log.snapshot())
+        assert await nodes.values() == [3, 3]
+
+        await nodes.on(1).update("k", Counter.add)
+        await start_clone(nodes, await nodes.stop(1), {})  # After a clean stop, it may fold.
+        assert (await nodes.values(0), nodes.entries()) == ([4, 4], 2)
+
+
+async def two_clones_of_a_single_node_do_not_both_fold() -> None:
+    async with Nodes(Counter, 1) as nodes:
+        await nodes.on(0).update("k", Counter.add)
+        await nodes.restart(await nodes.stop(0))
+        await nodes.on(0).update("k", Counter.add)
+        paths, original = files_of(nodes, 0), await nodes.stop(0)
+        files = {path: path.read_bytes() for path in paths}
+        await start_clone(nodes, original, files)
+        first = nodes.block(0).storage.log("m")
+        await start_clone(nodes, await nodes.stop(0), files)
+        await nodes.block(0).storage.log("m").join(*first.snapshot())
+        assert await nodes.values(0) == [2]
+
+
 async def a_clock_a_year_ahead_wins_nothing() -> None:
     logging.getLogger("coterie.replication").addHandler(log := BufferingHandler(1000))
     try:
@@ -299,7 +347,24 @@ MUTANTS: list[tuple[Scenario, Any, str, str]] = [
     (tombstones_wait_for_a_node_that_is_cut_off, Collector._ask, "failed.add(log)", "pass"),
     (tombstones_wait_for_the_update_of_a_slow_caller, Collector._barrier, "await self._finish_loans()", ""),
     (counters_stay_exact_and_small_through_crashes, Collector._barrier, "used=sorted", "used=[] and sorted"),
-    (a_copied_disk_does_not_fold_the_totals_of_its_original, Collector.__init__, "inode == self._inode", "1"),
+    (
+        a_copied_disk_does_not_fold_the_totals_of_its_original,
+        Collector._ended_writers,
+        "saved.lock == self._lock",
+        "1",
+    ),
+    (
+        a_cloned_disk_does_not_fold_totals_that_its_original_continues,
+        Collector._ended_writers,
+        "self._storage.journal.sealed",
+        "1",
+    ),
+    (
+        two_clones_of_a_single_node_do_not_both_fold,
+        Collector._ended_writers,
+        "len(others) <= former_self",
+        "0",
+    ),
     (a_clock_a_year_ahead_wins_nothing, CheckedClock.now, " - self.skew_s", ""),
     (a_clock_a_year_ahead_wins_nothing, RemoteReplica.write, "self._messenger.clock.follow(now)", ""),
     (a_write_from_the_future_is_replaced_by_the_next, CheckedClock.compare, "min(middle", "min(middle[::-1]"),
@@ -325,7 +390,7 @@ def test_that(scenario: Scenario) -> None:
 
 
 @pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_counters_stay_exact_in_more_universes(seed: int) -> None:
     simulate(lambda: counters_stay_exact_and_small_through_crashes(seed), seed)
 

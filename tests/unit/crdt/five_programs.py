@@ -1,0 +1,51 @@
+"""The five programs of the design note for eventual and causal state, exactly as they were written there."""
+
+# ruff: noqa: A002, E702, I001
+# fmt: off
+from dataclasses import dataclass, field
+from coterie import Actor, AddWinsSet, App, Counter, Record, Register, Transaction
+app = App("shop")
+# 1. An eventual cart: every node takes writes, also alone; afterwards all agree
+carts = app.map("carts", AddWinsSet[str], consistency="eventual")
+async def fill(user: str) -> bool:
+    await carts.update(user, lambda cart: cart.add("apple", "pear"))  # `write=2`: durable on two nodes
+    return "apple" in await carts.get(user)  # `read=2`: merged with what another node has
+# 2. Causal comments: nobody sees an answer without what it answers
+@dataclass
+class Comment:
+    text: str; answers: str = ""
+comments = app.map("comments", Register[Comment], consistency="causal")
+async def answer(id: str, to: str, text: str) -> None:
+    if (await comments.get(to)).value is not None:  # seen here, so every node shows it first
+        await comments.update(id, lambda comment: comment.set(Comment(text, to)))
+# 3. An actor with a timer
+@dataclass
+class Basket:
+    items: list[str] = field(default_factory=list[str])
+@app.actor
+class Checkout(Actor[Basket]):
+    async def add(self, sku: str) -> int:
+        self.state.items.append(sku)
+        self.remind(self.expire, after_s=1800)  # survives its node; the same method again moves it
+        return len(self.state.items)
+    async def expire(self) -> None: self.state.items.clear()
+async def buy(user: str) -> int:
+    return await app.client(Checkout).for_key(user).add("apple")
+# 4. Strong maps over two databases: --store customers=postgres://a/shop,postgres://b/shop
+customers = app.split("customers", until="/")
+orders = app.map("orders", str, split=customers)
+credit = app.map("credit", int, split=customers)
+@app.transactional
+async def place(txn: Transaction, customer: str, order: str, price: int) -> None:
+    txn.put(credit, customer, await txn.get(credit, customer, 0) - price)
+    txn.put(orders, f"{customer}/{order}", "new")  # beside the credit; with another customer's: `SplitApart`
+# 5. A sensor: coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
+class Hour(Record):
+    parts: Counter; hottest: Register[float]
+hours = app.map("hours", Hour, consistency="eventual")
+@app.every(60)
+async def measure() -> None:
+    def note(hour: Hour) -> None:  # one change, seen as a whole
+        hour.parts.add(12)
+        hour.hottest.set(max(81.5, hour.hottest.value or 0))
+    await hours.update("hall-7/2026-12-17T18", note)
