@@ -98,7 +98,7 @@ class Gateway:
         self._runtime = runtime
         self._console: Console | None = None
         self._pages = Pages(backend, config, self.collect)
-        self.topics: TopicStreams = TopicStreams(backend, config, self._access)
+        self.topics: TopicStreams = TopicStreams(backend, config, self._access, self._sessions)
         self._running: set[RequestGuard] = set()
         self._polls = (-math.inf, -math.inf)
         """The last two times, a second or more apart, at which `/readyz` said 200."""
@@ -218,7 +218,7 @@ class Gateway:
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
             if method.streaming:
                 timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
-        session = self._sessions and exchange.resume(self._sessions.start())
+        session = self._sessions and exchange.resume(self._sessions)
         body = await read_body(receive, headers, self._config.max_body_bytes)
         given = arguments(method, headers, body)
         guard.called(timeout_s, watch_now=method.streaming)

@@ -11,6 +11,7 @@ from ..services.spec import MethodSpec, ServiceSpec
 from ..telemetry import Family
 
 if TYPE_CHECKING:
+    from ..runtime.sessions import Session
     from ..topics import Subscription, Topic
     from ..topics.reading import Tail
 
@@ -75,7 +76,7 @@ class Backend(Protocol):
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Any = None,
+        session: Session | None = None,
     ) -> Any:
         """Call a method and return its typed result.
 
@@ -91,7 +92,7 @@ class Backend(Protocol):
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Any = None,
+        session: Session | None = None,
     ) -> AsyncIterator[Any]:
         """Call a streaming method and iterate over its typed items, for at most `timeout_s`.
 

@@ -13,6 +13,7 @@ from .problems import HttpError
 from .request import Headers, Scope, Send
 
 if TYPE_CHECKING:
+    from ..runtime.session_block import SessionBlock
     from ..runtime.sessions import Session
 
 __all__ = [
@@ -99,11 +100,11 @@ class Exchange:
         # The response to HEAD has the length of the body, but not the body.
         await self.send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
 
-    def resume(self, session: Session) -> Session:
-        """Continue the client's causal session as `session`. The response gets its new token."""
+    def resume(self, sessions: SessionBlock) -> Session:
+        """Return the client's causal session. The response gets its new token."""
         from .sessions import resume_session
 
-        self.send = resume_session(session, self.scope, self.send)
+        session, self.send = resume_session(sessions, self.scope, self.send)
         return session
 
     async def answer_other_method(self, allowed: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Causal sessions over HTTP: the header and the cookie `coterie-seen`."""
+"""Causal sessions over HTTP: the header `Coterie-Seen` and the cookie `coterie-seen-APP`."""
 
 from __future__ import annotations
 
@@ -7,32 +7,45 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ..errors import InvalidArgument
-from .request import Headers, Scope, Send, cookie
+from .request import Scope, Send, cookie
 
 if TYPE_CHECKING:
+    from ..runtime.session_block import SessionBlock
     from ..runtime.sessions import Session
 
 __all__ = ["resume_session"]
 
 _SEEN = b"coterie-seen"
+_MAX_TOKENS = 16
 
 
-def resume_session(session: Session, scope: Scope, send: Send) -> Send:
-    """Load a request's token into `session`. Return a `send` that adds the new token to the response.
+def resume_session(sessions: SessionBlock, scope: Scope, send: Send) -> tuple[Session, Send]:
+    """Return the session of a request, and a `send` that adds its new token to the response.
 
     Raises `InvalidArgument` for a malformed header. A malformed cookie is replaced: no user could repair it.
     """
-    headers: Headers = dict(scope["headers"])
-    stale = headers.get(b"coterie-stale", b"false").lower()
-    if stale not in {b"true", b"false"}:
-        raise InvalidArgument(f"Coterie-Stale must be true or false, not {stale.decode('latin-1')!r:.40}")
-    session.stale = stale == b"true"
-    stored = cookie(headers, _SEEN.decode())
-    if _SEEN in headers:
-        session.resume(headers[_SEEN].decode("latin-1"))
-    else:
-        with suppress(InvalidArgument):
-            session.resume(stored)
+
+    def values(header: bytes) -> list[bytes]:
+        return [value for name, value in scope["headers"] if name == header]
+
+    stale = b",".join(values(b"coterie-stale")).decode("latin-1").lower()
+    if stale not in {"", "true", "false"}:
+        raise InvalidArgument(f"Coterie-Stale must be true or false, not {stale!r:.40}")
+    session = sessions.start()
+    session.stale = stale == "true"
+    name = (
+        f"coterie-seen-{sessions.runtime.app.name}"  # Apps on one host share cookies, whatever their ports.
+    )
+    stored = cookie({b"cookie": b";".join(values(b"cookie"))}, name)
+    tokens = b",".join(values(_SEEN) or [b"cookie"]).decode("latin-1").split(",")
+    if len(tokens) > _MAX_TOKENS:
+        raise InvalidArgument(f"Coterie-Seen has {len(tokens)} tokens; the limit is {_MAX_TOKENS}")
+    for each in dict.fromkeys(map(str.strip, tokens)):
+        if each != "cookie":
+            session.resume(each)
+        else:
+            with suppress(InvalidArgument):
+                session.resume(stored)
 
     async def sending(message: MutableMapping[str, Any]) -> None:
         # A gateway that is mounted behind the middleware has added its own token.
@@ -40,9 +53,9 @@ def resume_session(session: Session, scope: Scope, send: Send) -> Send:
             token = session.seen
             message["headers"] = [*message.get("headers", ()), (_SEEN, token.encode())]
             if token != stored:  # Otherwise a slow response could overwrite a newer cookie for no reason.
-                text = b"%b=%b; Path=/; HttpOnly; SameSite=Lax" % (_SEEN, token.encode())
+                text = f"{name}={token}; Path=/; HttpOnly; SameSite=Lax".encode()
                 secure = b"; Secure" if scope.get("scheme") == "https" else b""
                 message["headers"].append((b"set-cookie", text + secure))
         await send(message)
 
-    return sending
+    return session, sending

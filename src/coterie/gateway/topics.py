@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -31,6 +31,9 @@ from .exchange import DRAINS, JSON, SSE, TOPICS, Exchange
 from .guard import RequestGuard
 from .request import Disconnected, Receive, check_content_type, read_body
 from .tickets import Ticket
+
+if TYPE_CHECKING:
+    from ..runtime.session_block import SessionBlock
 
 __all__ = ["PARAMETERS", "TopicStreams"]
 
@@ -68,7 +71,9 @@ class _Wanted(NamedTuple):
 class TopicStreams:
     """Serves the topics that the configuration names."""
 
-    def __init__(self, backend: Backend, config: GatewayConfig, access: Access) -> None:
+    def __init__(
+        self, backend: Backend, config: GatewayConfig, access: Access, sessions: SessionBlock | None
+    ) -> None:
         for name in config.topics:
             if name not in backend.topics:
                 hint = f"the app declares: {', '.join(backend.topics) or 'none'}"
@@ -82,6 +87,7 @@ class TopicStreams:
         self._backend = backend
         self._config = config
         self._access = access
+        self._sessions = sessions
         self._ended = False
 
     def end(self) -> None:
@@ -189,7 +195,10 @@ class TopicStreams:
         async with tail.reader(wanted.start, wanted.key, wanted.tenant) as reader:
             found: Event[Any] | Gap | None = None  # The first message gives the client an id to resume at.
             while True:
-                await self._send(exchange, _message(wanted.topic, found), _id(reader.positions))
+                message = _message(wanted.topic, found)
+                if self._sessions is not None and isinstance(found, Event):
+                    message["seen"] = self._sessions.start(reader.seen).seen
+                await self._send(exchange, message, _id(reader.positions))
                 found = None
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._config.heartbeat_s):

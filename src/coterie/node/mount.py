@@ -115,8 +115,8 @@ class MountedNode:
             if (sessions := CURRENT.get().bindings.get("sessions")) is not None:
                 from ..gateway.sessions import resume_session
 
-                CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=sessions.start()))
-                send = resume_session(CURRENT.get().session, scope, send)
+                session, send = resume_session(sessions, scope, send)
+                CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=session))
             await app(scope, receive, sending)
         except Exception as error:
             found = None if begun else problem_of(error, self._app.errors)

@@ -26,6 +26,7 @@ from .opening import open_runtime
 if TYPE_CHECKING:
     from ..edge import Edge
     from ..gateway import HttpServer
+    from ..runtime.sessions import Session
 
 __all__ = ["Node"]
 
@@ -275,7 +276,7 @@ class Node:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Any = None,
+        session: Session | None = None,
     ) -> Any:
         return await self._dispatcher.invoke(
             method, arguments, timeout_s=timeout_s, metadata=metadata, session=session
@@ -288,7 +289,7 @@ class Node:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Any = None,
+        session: Session | None = None,
     ) -> AsyncIterator[Any]:
         return self._dispatcher.stream(
             method, arguments, timeout_s=timeout_s, metadata=metadata, session=session

@@ -61,6 +61,8 @@ class OfflineStart:
         self._path = replicas_directory(app.name, config) / ".engine"
         self._prefixes = [f"{app.name}/ca/trust/", self.tables]
         self._prefixes += [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
+        if "sessions" in app.features:
+            self._prefixes.append(f"{app.name}/session-key")
         self._engines: list[Engine] = []
         self._tried = asyncio.Event()
         self._stack = AsyncExitStack()

@@ -75,6 +75,7 @@ class CausalAccess(Access):
         async with aclosing(super().watch(mapping, prefix)) as rows:
             async for row in rows:
                 if self.frontier is not None:
+                    await self.frontier.compact()
                     _session().advance(self.frontier.dots())
                 yield row
 

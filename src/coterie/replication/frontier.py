@@ -36,6 +36,8 @@ _read_replica = record_decoder(Replica, "the name of a replica")
 MAX_DOTS = 16
 _COMPACT_EVERY_S = 10.0
 """Empty changes are dots too, so many nodes could otherwise keep each other writing."""
+_TOKEN_DOTS = 150
+"""More dots than this may not fit into a token, so they are compacted at once."""
 _SEARCH_EVERY_S = 0.1
 _STEP_S = 2.0
 _LOST_FOR_S = 10.0
@@ -63,9 +65,9 @@ class Frontier:
 
     def has(self, needed: Collection[Dependency]) -> bool:
         """Return whether all of `needed` is here or lost for good. If not, start to search for it."""
-        missing = self._lacks(needed)
-        if missing and len(self._missing) < _MAX_MISSING:
-            self._missing.update(missing)
+        if missing := self._lacks(needed):
+            full = len(self._missing) >= _MAX_MISSING  # Forged tokens must not crowd out the real ones.
+            self._missing.update(each for each in missing if each.verified or not full)
             self._wanted.set()
         return not missing
 
@@ -91,9 +93,12 @@ class Frontier:
     def behind(self) -> NotHereYet:
         """Return the error for a session that is ahead of this copy."""
         message = f"{self._block.roster.me} has not yet received changes that this session has seen"
-        hint = "try again or use another node; app.session(stale=True) allows stale reads"
-        peers = self._sync.peers.items()
-        if silent := [name for name, peer in peers if peer.failures and peer.record.declares(CAUSAL)]:
+        hint = "try again or use another node; stale=True or the header Coterie-Stale allows stale reads"
+        peers = [each for each in self._sync.peers.values() if each.record.declares(CAUSAL)]
+        silent = [each.record.name for each in peers if each.failures]
+        if silent := silent or [
+            each.record.name for each in peers if each.record.state is ReplicaState.STOPPED
+        ]:
             message += f", and cannot reach {', '.join(silent[:5])}"
             hint += "; if a node is gone for good, run `coterie maps forget`"
         return NotHereYet(message, hint=hint)
@@ -123,7 +128,8 @@ class Frontier:
 
     async def compact(self) -> None:
         """Write an empty change if `dots` would make a long token."""
-        if self._time() > self._compacted_at + _COMPACT_EVERY_S and len(self.dots()) > MAX_DOTS:
+        rested = self._time() > self._compacted_at + _COMPACT_EVERY_S
+        if len(self._log.raised_since(self._log.implied)) > (MAX_DOTS if rested else _TOKEN_DOTS):
             name = next(name for name, each in self._block.maps.items() if each.layout == IN_CAUSAL_LOG)
             with suppress(CoterieError):
                 await self._log.write(f"{name}/", lambda entries, dot: (Delta(dot, ()), entries))

@@ -45,12 +45,13 @@ class SessionBlock(Block):
 
     async def _load(self) -> None:
         ports, place = self.runtime.ports, f"{self.runtime.app.name}/session-key"
-        while (entry := await ports.store.get(place)) is None:
+        # A scan, because a node that starts without its engine answers that from its disk.
+        while not (found := (await ports.store.scan(place)).entries):
             with suppress(Conflict):
                 await ports.store.commit(
                     Commit((Put(place, ports.entropy.secret(32)),), (), (Check(place, ABSENT),))
                 )
-        self.key = entry.value
+        self.key = found[0].value
 
     async def close(self) -> None:
         await self._background.stop()

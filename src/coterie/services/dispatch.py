@@ -7,7 +7,7 @@ import inspect
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -37,6 +37,9 @@ from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import MethodStatistics, call_families
 from .tracing import ServerSpans
+
+if TYPE_CHECKING:
+    from ..runtime.sessions import Session
 
 __all__ = ["Dispatcher", "Hosted"]
 
@@ -287,7 +290,7 @@ class Dispatcher:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Any = None,
+        session: Session | None = None,
     ) -> Any:
         """Call a hosted method with typed arguments (either Struct of `method`) and return its result.
 
@@ -308,7 +311,7 @@ class Dispatcher:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-        session: Any = None,
+        session: Session | None = None,
     ) -> AsyncIterator[Any]:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
 
@@ -30,6 +30,9 @@ from ..runtime import Channels, PolicyEventKind
 from .plans import MethodPlan
 from .registry import ErrorRegistry
 from .routing import Peer, Router
+
+if TYPE_CHECKING:
+    from ..runtime.sessions import Session
 
 __all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer"]
 
@@ -88,9 +91,9 @@ class Pending:
         until: float,
         key: str | None,
         values: tuple[Any, ...] = (),
-        session: Any = None,
+        session: Session | None = None,
     ) -> None:
-        self.session: Any = session
+        self.session: Session | None = session
         self.plan: MethodPlan = plan
         self.target: str = call[0]
         self.body: bytes = call[1]

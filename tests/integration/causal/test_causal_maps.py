@@ -14,6 +14,7 @@ from mutation import fails_with_mutant
 from coterie import InvalidArgument, NotHereYet, Outcome, Session, Unavailable, deadline
 from coterie.crdt import Delta
 from coterie.node import Node
+from coterie.replication import frontier
 from coterie.replication.block import ReplicationBlock
 from coterie.replication.causal import CausalAccess
 from coterie.replication.roster import CAUSAL
@@ -154,19 +155,40 @@ async def test_a_forged_token_is_replaced_and_changes_no_replica() -> None:
         assert not cluster.nodes[1].runtime.block(ReplicationBlock).counters.lost_dependencies
 
 
-async def test_a_token_stays_short_after_hundreds_of_writers() -> None:
+@pytest.mark.parametrize("read", [notes.get, watch])
+async def test_a_token_stays_short_after_hundreds_of_writers(read: Any) -> None:
     async with Cluster(app, nodes=2) as cluster:
         storage = cluster.nodes[0].runtime.block(ReplicationBlock).storage
         assert storage is not None
-        log, writers = storage.log(CAUSAL), [storage.new_writer() for _ in range(400)]
-        await asyncio.gather(
-            *(log.write("notes/", lambda old, dot: (Delta(dot, ()), old), each) for each in writers)
-        )
-        seen = await written_on(cluster.nodes[0])
-        assert len(seen) < 40
-        async with at(cluster.nodes[1], seen, wait_s=LONG_S) as session:  # This node only reads.
-            assert (await notes.get("key")).value == "written"
-        assert len(session.seen) < 40
+        for _ in range(2):  # As in a rebuild, more writers arrive right after the first compaction.
+            log, writers = storage.log(CAUSAL), [storage.new_writer() for _ in range(400)]
+            await asyncio.gather(
+                *(log.write("notes/", lambda old, dot: (Delta(dot, ()), old), each) for each in writers)
+            )
+            seen = await written_on(cluster.nodes[0])
+            assert len(seen) < 40
+            async with at(cluster.nodes[1], seen, wait_s=LONG_S) as session:  # This node only reads.
+                await read("key")
+            assert len(session.seen) < 40
+
+
+async def test_forged_tokens_cannot_block_the_search_for_lost_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(frontier, "_MAX_MISSING", 0)  # As if they filled the queue all the time.
+    async with Cluster(app, nodes=1), app.session(wait_s=LONG_S) as session:
+        session.advance([Dependency(7, 1)])
+        await notes.get("key")
+
+
+async def test_the_error_names_a_stopped_node_that_may_have_the_change() -> None:
+    async with Cluster(app, nodes=2) as cluster:
+        await notes.put("key", "both", write=2)
+        await cluster.stop(1)
+        async with app.session(wait_s=0) as session:
+            session.advance([Dependency(7, 1)])
+            with pytest.raises(NotHereYet, match="cannot reach notes-2"):
+                await notes.get("key")
 
 
 @pytest.mark.parametrize(

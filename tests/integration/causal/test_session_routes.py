@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Any
@@ -29,9 +30,9 @@ from causal_sample import (
     write,
 )
 
-from coterie import App, idempotency_key
+from coterie import App, Register, idempotency_key
 from coterie.context import Metadata
-from coterie.gateway import create_asgi
+from coterie.gateway import GatewayConfig, create_asgi
 from coterie.node import Node, NodeConfig
 from coterie.ports.wire import Handlers, Request
 from coterie.runtime.session_calls import SessionChannel
@@ -212,7 +213,8 @@ async def test_an_older_node_forwards_the_context_and_gets_a_plain_answer(split:
 @pytest.fixture
 async def browser(split: Cluster) -> AsyncIterator[httpx.AsyncClient]:
     """A client behind a load balancer. The header `node` chooses the node."""
-    gateways = [create_asgi(node, runtime=node.runtime) for node in split.nodes]
+    config = GatewayConfig(topics=("news",), stream_timeout_s=0.2)
+    gateways = [create_asgi(node, config, runtime=node.runtime) for node in split.nodes]
 
     async def balance(scope: Any, receive: Any, send: Any) -> None:
         await gateways[int(dict(scope["headers"]).get(b"node", 0))](scope, receive, send)
@@ -232,21 +234,112 @@ async def test_the_cookie_carries_a_browser(split: Cluster, browser: httpx.Async
         "/Notes/read", json={"key": "key"}, headers={"node": "1", "coterie-stale": "true"}
     )
     assert stale.json() is None
-    assert await protects(split, browser.cookies["coterie-seen"])
+    assert await protects(split, browser.cookies["coterie-seen-notes"])
     fresh = await browser.post("/Notes/read", json={"key": "key"}, headers={"node": "1", "coterie-seen": ""})
     assert fresh.json() is None
 
 
-@pytest.mark.parametrize("bad", ["nonsense!", "AAAA", "gQEA", "g" * 5000])
+@pytest.mark.parametrize("bad", ["nonsense!", "AAAA", "gQEA", "g" * 5000, "cookies"])
 async def test_a_malformed_header_is_refused_and_a_malformed_cookie_replaced(
     browser: httpx.AsyncClient, bad: str
 ) -> None:
     refused = await browser.post("/Notes/read", json={"key": "hello"}, headers={"coterie-seen": bad})
     assert refused.status_code == 400
     assert "not the token of a session" in refused.text
-    read = await browser.post("/Notes/read", json={"key": "hello"}, headers={"cookie": f"coterie-seen={bad}"})
+    read = await browser.post(
+        "/Notes/read", json={"key": "hello"}, headers={"cookie": f"coterie-seen-notes={bad}"}
+    )
     assert read.json() == "both"
-    assert read.cookies["coterie-seen"] == read.headers["coterie-seen"]
+    assert read.cookies["coterie-seen-notes"] == read.headers["coterie-seen"]
+
+
+async def test_a_client_can_merge_tokens(split: Cluster, browser: httpx.AsyncClient) -> None:
+    async def merged(*values: str) -> httpx.Response:
+        return await browser.post("/Notes/token", headers=[("coterie-seen", each) for each in values])
+
+    old = (await browser.post("/Notes/read", json={"key": "hello"})).headers["coterie-seen"]
+    new = (await browser.post("/Notes/write", json={"key": "key"})).headers["coterie-seen"]
+    for values in ([f"cookie, {old}"], [f"{new},{old}"], [new, old]):
+        assert await protects(split, (await merged(*values)).json())
+    assert not await protects(split, (await merged(old)).json())
+    assert (await merged(*[old] * 17)).status_code == 400
+
+
+async def test_a_browser_gets_the_token_of_each_event(split: Cluster, browser: httpx.AsyncClient) -> None:
+    async with at(split.nodes[0]) as publisher:
+        await write("key")
+        await news.publish("key")
+    found = None
+    while found is None:
+        events = await browser.get("/topics/news?start=earliest", headers={"node": "1"})
+        found = re.search(r'data: (.*"message".*)', events.raise_for_status().text)
+    assert msgspec.json.decode(found[1])["seen"] == publisher.seen
+
+
+def http_client(node: Node, **options: Any) -> httpx.AsyncClient:
+    transport = httpx.ASGITransport(create_asgi(node, runtime=node.runtime))
+    return httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:8001", **options)
+
+
+async def test_another_app_on_the_same_host_leaves_the_cookie_alone(
+    split: Cluster, browser: httpx.AsyncClient
+) -> None:
+    other = App("other")
+    pages = other.map("pages", Register[str], consistency="causal")
+
+    @other.service
+    class Pages:
+        async def write(self) -> None:
+            await pages.put("home", "text")
+
+    await browser.post("/Notes/write", json={"key": "key"})
+    async with (
+        Cluster(other, nodes=1) as beside,
+        http_client(beside.nodes[0], cookies=browser.cookies.jar) as tab,
+    ):
+        (await tab.post("/Pages/write")).raise_for_status()
+    assert await protects(split, (await browser.post("/Notes/token")).json())
+
+
+async def test_forward_sessions_gives_a_front_end_sessions_of_its_own(split: Cluster) -> None:
+    front = App("notes")
+    front.forward_sessions()
+    back, events = front.client(Notes), front.topic("news", str, partitions=1)
+
+    @front.service
+    class Front:
+        async def write(self) -> None:
+            await back.write("key")
+
+        async def publish(self) -> None:
+            await events.publish("key")
+
+    node = Node(
+        front, NodeConfig(name="front", listen="memory:0", http="off"), ports=ports_for(split, "front")
+    )
+    await node.start()
+    async with http_client(node) as http:
+        seen = (await http.post("/Front/write")).headers["coterie-seen"]
+        (await http.post("/Front/publish")).raise_for_status()
+    await node.close()
+    async with at(split.nodes[0]):
+        assert await protects(split, seen)
+        assert await protects(split, await handled("key"))
+
+
+async def test_each_run_of_a_job_has_a_new_session() -> None:
+    clock, runs = App("clock"), asyncio.Queue[tuple[str, str]]()
+    ticks = clock.map("ticks", Register[str], consistency="causal")
+
+    @clock.every(0.1)
+    async def tick() -> None:
+        before = await token()
+        await ticks.put("last", "now")
+        runs.put_nowait((before, await token()))
+
+    async with Cluster(clock, nodes=1):
+        for before, after in (await runs.get(), await runs.get()):
+            assert before == "" != after
 
 
 async def test_the_middleware_gives_each_request_its_own_session() -> None:

@@ -19,12 +19,16 @@ from coterie import AddWinsSet, App
 
 app = App("shop")
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
+reviews = app.map("reviews", AddWinsSet[str], consistency="causal")
 stock = app.map("stock", int)
 
 @app.service
 class Shop:
     async def add(self, items: list[str]) -> list[str]:
         return sorted(await carts.update("ann", lambda cart: cart.add(*items)))
+
+    async def review(self) -> None:
+        await reviews.put("apple", ["sour"])
 
     async def restock(self) -> None:
         await stock.put("apple", 1)
@@ -55,6 +59,7 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
         restart("a")
         assert call("a", "add", items=[]).json() == ["apple"]
         assert call("a", "restock").status_code == 503
+        assert "." in call("a", "review").headers["coterie-seen"]  # Events drop unsigned tokens.
         call("b", "add", items=["pear"]).raise_for_status()
         eventually(lambda: all(call(n, "add", items=[]).json() == ["apple", "pear"] for n in "ab"), "a merge")
         eventually(lambda: all(http.get(f"{url}/readyz").is_success for url in urls.values()), "readiness")

@@ -1,7 +1,8 @@
-"""The program `wanderers`, on a Coterie that lacks one safeguard of merged maps."""
+"""The programs `wanderers` and `couriers`, on a Coterie that lacks one safeguard of merged maps."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from mutation import mutate
@@ -16,6 +17,12 @@ from coterie.runtime.session_calls import SessionChannel
 from coterie.testing.history.checkers.causal import GUARANTEES
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
+from coterie.topics.handling import Handler
+from coterie.topics.topic import Topic
+
+WANDERERS = Trial(app="wanderers:app", duration_s=1.5, intensity=40)
+"""The settings of the 10,000 universes in docs/causal-maps.md, so the mutants show what that run can find."""
+COURIERS = Trial(app="couriers:app", duration_s=6, intensity=12, faults=("partition", "kill", "latency"))
 
 
 class Mutant(NamedTuple):
@@ -24,7 +31,7 @@ class Mutant(NamedTuple):
     function: Any
     old: str
     new: str
-    faults: tuple[str, ...] = ("partition",)
+    trial: Trial = WANDERERS
 
 
 ADVANCE = "session.advance(frontier.dots(), needed if reached else ())"
@@ -33,6 +40,8 @@ MUTANTS = {
         ("read-your-writes",), SessionChannel._receive, "context is not None", "False"
     ),
     "reads are forgotten": Mutant(("monotonic-reads",), CausalAccess._run, ADVANCE, f"reads or {ADVANCE}"),
+    "events carry no context": Mutant(GUARANTEES, Topic.outgoing, "if seen else", "if False else", COURIERS),
+    "handlers ignore the context": Mutant(GUARANTEES, Handler.enter, "start(*saved)", "start()", COURIERS),
     "nobody waits": Mutant(GUARANTEES, Frontier.has, "return not missing", "return True"),
     "writes do not wait": Mutant(
         GUARANTEES, CausalAccess._run, "if not reached:", "if reads and not reached:"
@@ -47,7 +56,7 @@ MUTANTS = {
         "heapq.merge(*runs)",
         "itertools.chain(*runs)",
     ),
-    "a join keeps deleted entries": Mutant(("resurrected",), merge, "entry in held", "True", ("kill",)),
+    "a join keeps deleted entries": Mutant(("resurrected",), merge, "entry in held", "True"),
     "a join drops concurrent entries": Mutant(
         ("lost",), merge, "entry[2] > they_saw.get(entry[1], 0)", "False"
     ),
@@ -60,4 +69,4 @@ def mutated(name: str) -> Any:
     """Return the scenario of `coterie sim`, with a mutant at work."""
     mutant = MUTANTS[name]
     mutate(mutant.function, mutant.old, mutant.new)
-    return scenario(Trial(app="wanderers:app", faults=mutant.faults, duration_s=15, intensity=5, settle_s=20))
+    return scenario(replace(mutant.trial, settle_s=20))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from causal_mutants import MUTANTS
+from causal_mutants import COURIERS, MUTANTS, WANDERERS
 
 from coterie.crdt import EMPTY, Entries, VersionVector
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
@@ -22,20 +22,23 @@ slow = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt", "src/cote
 
 
 @slow
-def test_merged_maps_keep_their_promises() -> None:
-    campaign = Campaign(Trial(app="wanderers:app", duration_s=6, intensity=12), path=PATH, seeds=range(30))
+@pytest.mark.parametrize(
+    ("trial", "universes", "special"), [(WANDERERS, 30, "quorum reads"), (COURIERS, 10, "events in sessions")]
+)
+def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: str) -> None:
+    campaign = Campaign(trial, path=PATH, seeds=range(universes))
     for _ in campaign.run():
         assert campaign.failing is None, campaign.failing.message
-    assert campaign.progress.verdicts == {Verdict.OK: 30}
-    for check in ("acknowledged writes", "keys that converged", "operations in sessions", "quorum reads"):
-        assert campaign.progress.merged[check] > 30
+    assert campaign.progress.verdicts == {Verdict.OK: universes}
+    for check in ("acknowledged writes", "keys that converged", "operations in sessions", special):
+        assert campaign.progress.merged[check] > universes
 
 
 @slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'causal_mutants.py'}:mutated", (name,), PATH)
-    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(80)], jobs=1)
+    results: Any = explore_pinned(target, [Request(seed=seed) for seed in range(400)], jobs=1)
     with closing(results):
         assert any(
             each.promise in {f"merged maps: {it}" for it in MUTANTS[name].anomalies} for each in results

@@ -1,12 +1,18 @@
 """Sessions that change nodes with every call, on all kinds of merged maps. The simulator is the only judge.
 
-    coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 4s --intensity 20
+    coterie sim tests/simulation/causal/wanderers.py --universes 10000 --time 1.5s --intensity 40
 
-Universes are short, so this program shrinks Coterie's limits. Never import it into a process of the tests.
+Universes are short, so this program shrinks Coterie's limits and delays replication.
+Never import it into a process of the tests.
 """
 
+import asyncio
+import inspect
+import itertools
 import random
 from contextlib import suppress
+from functools import wraps
+from typing import Any
 
 from coterie import (
     AddWinsSet,
@@ -20,6 +26,7 @@ from coterie import (
     deadline,
 )
 from coterie.replication import block, frontier, journal, log, maps, roster, storage, sync
+from coterie.replication.messenger import Messenger
 
 app = App("wanderers")
 vars(maps)["PARTITIONS"] = roster.PARTITIONS = 4  # There are only two keys.
@@ -32,6 +39,19 @@ SMALL_LIMITS = (
     (block, "COLLECT_S", 1.0),
     (frontier, "MAX_DOTS", 1),
 )
+
+
+def delay_replication(longest_s: float) -> None:
+    """Let sessions overtake their changes all the time, and not only during a partition."""
+    ask = inspect.unwrap(Messenger.ask)
+
+    @wraps(ask)
+    async def delayed(self: Messenger, node: Any, question: str, *args: Any, **options: Any) -> Any:
+        if question == "sync" and random.random() < 0.4:
+            await asyncio.sleep(random.uniform(0, longest_s))
+        return await ask(self, node, question, *args, **options)
+
+    Messenger.ask = delayed if longest_s else ask
 
 
 class Item(Record):
@@ -81,16 +101,23 @@ class Forum:
         for module, name, value in random.sample(SMALL_LIMITS, random.randint(0, 3)):
             assert hasattr(module, name)
             setattr(module, name, value)
+        delay_replication(random.choice((0, 0.2, 0.6, 0.6)))
 
     async def act(self) -> None:
         await act()
+
+    async def browse(self) -> None:
+        for mapping, key in itertools.product((posts, replies), "ab"):
+            await mapping.get(key)
 
 
 forum = app.client(Forum)
 
 
-@app.workload(clients=2, pause_s=0.25)
+@app.workload(clients=2, pause_s=0.1)
 async def wanderer() -> None:
-    async with app.session(wait_s=0.1, stale=random.random() < 0.1):
+    async with app.session(wait_s=random.choice((0, 0.1)), stale=random.random() < 0.1):
         with deadline(0.4):
             await (act() if random.random() < 0.2 else forum.act())
+            while random.random() < 0.4:  # Reads cost little, and it is reads that the oracle judges.
+                await forum.browse()

@@ -38,6 +38,10 @@ class Past(NamedTuple):
         """Return the past of a session that continues both."""
         return Past(*(ours | theirs for ours, theirs in zip(self, other, strict=True)))
 
+    def common(self, other: Past) -> Past:
+        """Return the past of a session that continues one of the two."""
+        return Past(*(ours & theirs for ours, theirs in zip(self, other, strict=True)))
+
     def after_reading(self, write: Write) -> Past:
         """Return the past once the session has seen `write`."""
         if self.read & write.bit:

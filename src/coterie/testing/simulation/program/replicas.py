@@ -10,14 +10,22 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from ....context import CURRENT
 from ....crdt import Delta, Dot, Entries, render
+from ....ports.log import Record
 from ....replication.access import Access
 from ....replication.block import ReplicationBlock
 from ....replication.local import State
 from ....replication.log import Mutator, ReplicaLog
 from ....replication.maps import MergedMap
 from ....runtime import Block, Kind, Observer, Operation
+from ....runtime.session_block import SessionBlock
+from ....runtime.sessions import Session
+from ....topics.checkpoints import EventExecution
+from ....topics.events import SEEN, header
+from ....topics.topic import Topic
 from ...history import MODELS
 from ...history.operations import show
 from .broken import Broken
@@ -35,7 +43,7 @@ _POLL_S = 0.5
 
 
 class ReplicaLedger(Observer):
-    """Judges each read as it happens. As an observer, it lets a method continue the past of its caller."""
+    """Judges each read as it happens. A method inherits the past of its caller, a handler its publisher's."""
 
     kinds: frozenset[Kind] = frozenset({"serve"})
 
@@ -48,6 +56,7 @@ class ReplicaLedger(Observer):
         self._stage = stage
         self._nodes: dict[str, ReplicationBlock] = {}
         self._pasts: dict[int, tuple[object, Past]] = {}
+        self._published: dict[tuple[str, bytes, str], Past] = {}
         self._writes = 0
         self.book.past = self.past
 
@@ -68,6 +77,10 @@ class ReplicaLedger(Observer):
         bindings = block.runtime.bindings
         for mapping in block.maps.values():
             bindings[mapping] = _RecordedAccess(bindings[mapping], block, self)
+        if (sessions := bindings.get("sessions")) is not None:
+            vars(sessions)["start"] = partial(self._start_session, sessions)
+            for topic in block.runtime.app.declared(Topic).values():
+                vars(topic)["outgoing"] = partial(self._outgoing, topic)
         if block.storage is not None:
             self._nodes[socket.gethostname()] = block
             for log in block.storage.logs.values():  # Garbage collection writes, too.
@@ -92,6 +105,21 @@ class ReplicaLedger(Observer):
         if more is not None:
             self._pasts[id(identity)] = identity, (past := past.join(more))
         return past
+
+    def _outgoing(self, topic: Topic[Any], *args: Any, **options: Any) -> Record:
+        record, past = Topic.outgoing(topic, *args, **options), self.past()
+        # Equal events cannot be told apart, so their handlers owe only what all publishers have seen.
+        self._published[_identity(record)] = past.common(self._published.get(_identity(record), past))
+        return record
+
+    def _start_session(self, sessions: SessionBlock, *saved: str) -> Session:
+        session, call = SessionBlock.start(sessions, *saved), CURRENT.get(None)
+        if call is not None and call.session is None and isinstance(call.execution, EventExecution):
+            for event in call.execution.events:
+                past = self._published.get(_identity(event.record), Past())
+                self.checks["events in sessions"] += any(past)
+                self.past(past, replace(call, session=session))
+        return session
 
     def began(self, operation: Operation) -> None:
         if (request := SERVED.get()) is not None and request.served is None:
@@ -218,6 +246,10 @@ class _RecordedAccess:
             write.acknowledged, write.past, write.quorum = noted, past, quorum
             write.owners = owners if owners == ledger.owners(log, self._block) else ()
         return entries, seen
+
+
+def _identity(record: Record) -> tuple[str, bytes, str]:
+    return record.key, bytes(record.value), header(record, SEEN)
 
 
 def _text(entries: Entries) -> str:

@@ -19,6 +19,7 @@ from typing import Any
 
 from ....app import App
 from ....engines.memory.watches import MemoryWatch
+from ....node.blocks import blocks_of
 from ....ports.store import Batch
 from ..faults import swarm
 from ..members import Members
@@ -142,6 +143,7 @@ def scenario(trial: Trial) -> Scenario:
     app = find_app(trial.app)
     for module in ("topics.api", "detection.health", "runtime.logs"):  # Or each universe would import them.
         importlib.import_module(f"coterie.{module}")
+    list(blocks_of(app))  # This imports them, too.
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)

@@ -118,6 +118,7 @@ def _fork(scenario: Scenario, request: Request, settings: Settings) -> _Child:
             os.close(reading)
             _redirect(output.fileno())
             gc.freeze()
+            gc.disable()  # Also after the universe: this process is about to exit.
             _child(scenario, request, settings, writing)
             status = 0
         finally:
