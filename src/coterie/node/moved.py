@@ -35,7 +35,7 @@ _decode = record_decoder(Move, "an import")
 
 def stays_behind(app: str, key: str) -> bool:
     """Return whether an entry describes this engine or its nodes, so that an export leaves it out."""
-    return key == move_key(app) or key.startswith(f"{app}/causal-replica/")
+    return key == move_key(app) or key.startswith(f"{app}/replica/")
 
 
 def move_key(app: str) -> str:

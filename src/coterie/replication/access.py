@@ -16,7 +16,7 @@ from ..runtime import Operations
 from .local import LocalReplica, Row, State
 from .log import Mutator
 from .remote import RemoteReplica
-from .roster import ReplicaState, digest_of
+from .roster import digest_of
 from .schema import incompatible
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ Source: TypeAlias = LocalReplica | RemoteReplica
 
 QUORUM_S = 5.0
 _REPAIR_S = 1.0
+_ROSTER_ATTEMPTS = 6
 
 
 class Access:
@@ -49,16 +50,48 @@ class Access:
         """Return the state of a key, merged from `quorum` replicas."""
         name, local = mapping.log_name(key), self._block.local
         if quorum == 1 and local is not None and not mapping.replicas:
-            log = local.log(name, strict=False)
+            log = local.log(name)
             return log.get(key), log.seen
-        return await _before_deadline(self._read(name, key, quorum), Outcome.NOT_APPLIED)
+        read = self._read_all if quorum == mapping.replicas > 1 else self._read
+        return await _before_deadline(read(name, key, quorum), Outcome.NOT_APPLIED)
+
+    async def _read_all(self, name: str, key: str, quorum: int) -> State:
+        """Ask every node, because a write with `write=1` may be a hint on any of them."""
+        await self._block.refresh()
+        roster = self._roster
+        for attempt in range(_ROSTER_ATTEMPTS):
+            digest, owners = roster.digest, roster.owners(name)
+            if len(owners) < quorum:
+                raise self._too_few(name, f"{key!r} has only {len(owners)} of its {quorum} replicas", [])
+            answers, problems, differing = dict[Source, State](), list[Unavailable](), list[Source]()
+            # Hints move to the owners, so the owners come last.
+            for names in ([each for each in roster.sharers(name) if each not in owners], owners):
+                sources = list(map(self._source, names))
+                replies = await asyncio.gather(*(e.peek(name, key) for e in sources), return_exceptions=True)
+                for source, reply in zip(sources, replies, strict=True):
+                    if isinstance(reply, Unavailable):
+                        problems.append(reply)
+                    elif isinstance(reply, BaseException):
+                        raise reply
+                    elif reply[1] != digest:
+                        differing.append(source)
+                    elif reply[0][1] or source.name in owners:
+                        answers[source] = reply[0]
+            if not differing and not problems:
+                return await self._merge(name, answers)
+            if not differing:
+                break
+            for source in differing:
+                await self._block.meet([roster.records[source.name]])
+            await asyncio.sleep(0.05 * attempt)
+        self._block.counters.quorum_failures += 1
+        reason = "" if problems else ", and they disagree about who the replicas are"
+        raise self._too_few(name, f"read={quorum} of {key!r} needs every node{reason}", problems)
 
     async def _read(self, name: str, key: str, quorum: int) -> State:
         await self._block.refresh()
         attempts, problems = self._attempts(name), list[Unavailable]()
         answers: dict[Source, State] = {}
-        owners = self._roster.owners(name)
-        votes: set[Source] = set()  # A former owner may add data, but no write quorum has counted it.
 
         async def ask_one() -> None:
             for source, strict in attempts:
@@ -68,23 +101,23 @@ class Access:
                     except Unavailable as error:
                         problems.append(error)
                     else:
-                        if quorum == 1 or source.name in owners:
-                            votes.add(source)
-                            return
+                        return
 
         if quorum == 1:
             await ask_one()
         else:  # One more than needed, so that a silent replica causes no delay.
             tasks = [asyncio.create_task(ask_one()) for _ in range(quorum + 1)]
             try:
-                while len(votes) < quorum and (running := [each for each in tasks if not each.done()]):
+                while len(answers) < quorum and (running := [each for each in tasks if not each.done()]):
                     for task in (await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED))[0]:
                         task.result()
             finally:
                 await cancel_and_wait(tasks)
-        if len(votes) < quorum:
+        if len(answers) < quorum:
             self._block.counters.quorum_failures += quorum > 1
-            raise _too_few(f"{len(votes)} of the {quorum} replicas needed to read {key!r} answered", problems)
+            raise self._too_few(
+                name, f"{len(answers)} of the {quorum} replicas needed to read {key!r} answered", problems
+            )
         return await self._merge(name, answers)
 
     async def _merge(self, name: str, answers: dict[Source, State]) -> State:
@@ -102,8 +135,12 @@ class Access:
         with suppress(TimeoutError):
             async with asyncio.timeout(_REPAIR_S):
                 await asyncio.gather(*(source.repair(name) for source in sources), return_exceptions=True)
-                if (local := self._block.local) is not None and local in sources:
-                    await local.log(name, strict=False).wait_for(seen)
+                if (
+                    (local := self._block.local)
+                    and local in sources
+                    and local.name in self._roster.holders(name)
+                ):
+                    await local.log(name).wait_for(seen)
 
     async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
         """Change a key on one replica, and return once `quorum` replicas have the change on disk."""
@@ -111,13 +148,17 @@ class Access:
         if local is not None and not mapping.replicas:
             wait_s = quorum_s() if quorum > 1 else 0
             return await local.write(name, key, mutate, quorum=quorum, wait_s=wait_s, strict=False)
-        return await _before_deadline(self._write(name, key, mutate, quorum), Outcome.UNKNOWN)
+        # With one replica every read is a quorum, and would have to ask all nodes for hints.
+        hints = local if quorum == 1 < mapping.replicas else None
+        return await _before_deadline(self._write(name, key, mutate, quorum, hints), Outcome.UNKNOWN)
 
-    async def _write(self, name: str, key: str, mutate: Mutator, quorum: int) -> State:
+    async def _write(
+        self, name: str, key: str, mutate: Mutator, quorum: int, hints: LocalReplica | None
+    ) -> State:
         await self._block.refresh()
-        local, problems = self._block.local, list[Unavailable]()
+        problems = list[Unavailable]()
         for source, strict in self._attempts(name):
-            if local is not None and quorum == 1 and self._is_down(source):
+            if hints is not None and self._is_down(source):
                 continue  # A hint is better than a timeout.
             try:
                 return await source.write(name, key, mutate, quorum=quorum, wait_s=quorum_s(), strict=strict)
@@ -125,8 +166,8 @@ class Access:
                 if error.outcome is not Outcome.NOT_APPLIED:
                     raise
                 problems.append(error)
-        unreachable = _too_few(f"no replica of {key!r} answered", problems)
-        if local is None or quorum > 1:
+        unreachable = self._too_few(name, f"no replica of {key!r} answered", problems)
+        if hints is None:
             raise unreachable
 
         def blindly(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
@@ -136,9 +177,10 @@ class Access:
             return delta, entries
 
         # Hinted hand-off: this node's own copy of the partition keeps the change until the owners have it.
-        state = await local.write(name, key, blindly, quorum=1, wait_s=0, strict=False)
+        entries, _ = await hints.log(name).write(key, blindly)
+        self._block.counters.updates += 1
         self._block.counters.hinted_writes += 1
-        return state
+        return entries, hints.log(name).seen
 
     async def scan(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row, None]:
         """Yield the keys that start with `prefix`, in order."""
@@ -180,7 +222,7 @@ class Access:
             return {self._block.local: list(mapping.logs)}
         await self._block.refresh()
         cover: dict[Source, list[str]] = {}
-        serving: dict[Source, list[str] | None] = {}
+        serving: dict[Source, dict[str, bool]] = {}
         problems = []
         for name in mapping.logs:
             for source, strict in self._attempts(name):
@@ -188,13 +230,13 @@ class Access:
                     try:
                         serving[source] = await source.serving(mapping.logs)
                     except Unavailable as error:
-                        serving[source] = None
+                        serving[source] = {}
                         problems.append(error)
-                if (served := serving[source]) is not None and (name in served or not strict):
+                if name in serving[source] and (serving[source][name] or not strict):
                     cover.setdefault(source, []).append(name)
                     break
             else:
-                raise _too_few(f"no replica of {name!r} answered", problems)
+                raise self._too_few(name, f"no replica of {name!r} answered", problems)
         return cover
 
     def _attempts(self, log: str) -> Iterator[tuple[Source, bool]]:
@@ -208,16 +250,24 @@ class Access:
         if "#" not in log:  # Callers spread over the nodes, and each stays with its own.
             names = tuple(sorted(names, key=lambda name: digest_of((self._block.runtime.id, name))))
         owners = sorted(map(self._source, names), key=lambda each: each is not self._block.local)
-        down = [each for each in owners if self._is_down(each)]
-        yield from ((each, True) for each in owners if each not in down)
-        for name, record in list(self._roster.records.items()):  # Former owners, while partitions move.
-            former = (
-                name not in names and record.state <= ReplicaState.AWAY and self._roster.shares(record, log)
-            )
-            if former and not self._is_down(source := self._source(name)):
+        sources = owners + [self._source(name) for name in self._roster.holders(log) if name not in names]
+        down = [each for each in sources if self._is_down(each)]
+        yield from ((each, True) for each in sources if each not in down)
+        for name in self._roster.sharers(log):  # This process may not have heard of a claim yet.
+            if (source := self._source(name)) not in sources and not self._is_down(source):
                 yield source, True
-        yield from ((each, False) for each in owners if each not in down and not self._is_down(each))
+        yield from ((each, False) for each in sources if each not in down and not self._is_down(each))
         yield from ((each, False) for each in down)
+
+    def _too_few(self, log: str, message: str, problems: Sequence[Unavailable]) -> CoterieError:
+        for problem in problems:
+            if isinstance(problem, NotHereYet):
+                return problem
+        hint = "`coterie maps` shows which replicas are running and reachable"
+        if down := sorted(name for name in self._roster.sharers(log) if self._is_down(self._source(name))):
+            hint = f"bring back {', '.join(down[:5])}, or run `coterie maps forget` for a node that is lost"
+        message += f": {problems[-1].message}" if problems else ""
+        return Unavailable(message, hint=hint, outcome=Outcome.NOT_APPLIED)
 
     def _source(self, name: str) -> Source:
         if (local := self._block.local) is not None and name == local.name:
@@ -264,14 +314,3 @@ async def _before_deadline(work: Awaitable[State], outcome: Outcome) -> State:
         if not timeout.expired():
             raise
         raise DeadlineExceeded("the replicas did not answer before the deadline", outcome=outcome) from None
-
-
-def _too_few(message: str, problems: Sequence[Unavailable]) -> CoterieError:
-    for problem in problems:
-        if isinstance(problem, NotHereYet):
-            return problem
-    return Unavailable(
-        f"{message}: {problems[0].message}" if problems else message,
-        hint="`coterie maps` shows which replicas are running and reachable",
-        outcome=Outcome.NOT_APPLIED,
-    )

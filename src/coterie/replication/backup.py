@@ -14,12 +14,12 @@ from ..crdt import VersionVector
 from ..errors import Conflict, CorruptData
 from ..ports import Entropy
 from ..runtime import Declarations
-from .block import ReplicationBlock, families_of, read_roster
+from .block import ReplicationBlock, families_of
 from .directories import IMPORTED
 from .history import Numbers
 from .journal import Journal, Record, sync_directory
 from .maps import MergedMap
-from .roster import CAUSAL, ReplicaState, Roster
+from .roster import CAUSAL, ReplicaState, Roster, read_roster
 from .schema import check_layout, check_stored, check_types, incompatible
 from .storage import Storage, family_of, is_in_use
 from .table import Table, add_rows

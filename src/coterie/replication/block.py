@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from ..background import Background, cancel_and_wait, wait_at_most
-from ..codec import EncryptionKeys, record_decoder
+from ..codec import EncryptionKeys
 from ..crdt.shapes import shape_of
 from ..detection import DetectionBlock
 from ..errors import Conflict, CoterieError, InvalidConfiguration, NotFound, Outcome, Unavailable
@@ -30,19 +30,17 @@ from .inspection import Inspector
 from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import Counters, Messenger
+from .registry import Registry
 from .remote import ReplicaServer
-from .roster import Replica, ReplicaState, Roster
+from .roster import Replica, ReplicaState, Roster, claims_of, read_roster
 from .schema import check_layout, check_types, incompatible
 from .skew import CheckedClock
 from .storage import Storage, family_of
 from .sync import Synchronizer, exchange_rosters
 
-__all__ = ["ReplicationBlock", "families_of", "read_roster"]
+__all__ = ["ReplicationBlock", "families_of"]
 
 _log = logging.getLogger("coterie.replication")
-read_roster: Callable[[bytes], tuple[str, list[Replica]]] = record_decoder(
-    tuple[str, list[Replica]], "the roster of replicas"
-)
 
 REPLACE_AFTER_S = 300.0
 """After this long without a sign of a node, others rebuild its partitions."""
@@ -63,6 +61,8 @@ class ReplicationBlock(Block):
         super().__init__(runtime)
         self.maps: Mapping[str, MergedMap[Any]] = runtime.app.declared(MergedMap)
         self.roster: Roster = Roster(runtime.name if runtime.node else "")
+        self._layouts = {name: each.layout for name, each in self.maps.items()}
+        self.registry: Registry = Registry(runtime, self.roster, self._layouts)
         self.messenger: Messenger = Messenger(runtime)
         self.counters: Counters = self.messenger.counters
         self.roster.shapes = {name: shape_of(each.kind) for name, each in self.maps.items()}
@@ -77,7 +77,7 @@ class ReplicationBlock(Block):
         self._membership = runtime.block(MembershipBlock).membership
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
         self._time = asyncio.get_running_loop().time
-        self._seed = runtime.name
+        self._seed, self._former_name = runtime.name, ""
         self._inspector: Inspector | None = None
         self._refreshed_at = self._started_at = float("-inf")
         self._members: dict[str, Member] = {}  # At the last refresh.
@@ -96,20 +96,24 @@ class ReplicationBlock(Block):
         storage.now = self.clock.now
         self._load_roster(storage)
         logs = [name for each in self.maps.values() for name in each.logs]
-        self.sync = Synchronizer(self.runtime, storage, self.roster, self.messenger, logs)
+        self.sync = Synchronizer(
+            self.runtime, storage, self.roster, self.messenger, registry=self.registry, names=logs
+        )
         self.local = LocalReplica(self.sync, self.roster, self.counters)
         server = ReplicaServer(self.local, self.messenger, storage.new_writer)
         self._collector = Collector(self, storage, self.sync, server.finish_loans)
         self._inspector = Inspector(self, storage, self.sync, self._background)
-        await self._meet(self._strangers())
+        await self.meet(self._strangers())
         running = [each for each in self.roster.records.values() if each.id in self._membership.view.members]
         for record in running:
             check_layout(self.maps, record, f"the node {record.name}")
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
-        await Orphans(self.runtime, storage).adopt()  # The first reads must see what was imported.
+        await Orphans(
+            self.runtime, storage, self.roster
+        ).adopt()  # The first reads must see what was imported.
         if causal:
-            self._causal.host(frontier := Frontier(self, self.sync))
-            await frontier.register()
+            self._causal.host(Frontier(self, self.sync))
+            await self.registry.update()
 
     def _load_roster(self, storage: Storage) -> None:
         if "roster" not in storage.meta:
@@ -119,39 +123,46 @@ class ReplicationBlock(Block):
         former = next(record for record in records if record.name == name)
         check_layout(self.maps, former, str(storage.directory))
         if not self.runtime.config.name and name != self.runtime.name:
-            self._seed = former.seed
-            self.roster.mark(name, ReplicaState.FORGOTTEN)  # This node has all its data.
+            self._seed, self._former_name = former.seed, name
 
     async def run(self) -> None:
         if self.storage is None or self.sync is None:
             return
         runtime, storage, sync = self.runtime, self.storage, self.sync
-        maps = {name: each.layout for name, each in self.maps.items()}
-        me = Replica(runtime.name, runtime.id, runtime.address, self._seed, maps, runtime.config.zone)
+        me = Replica(
+            runtime.name, runtime.id, runtime.address, self._seed, self._layouts, runtime.config.zone
+        )
+        started, claims = int(runtime.ports.clock.time()), claims_of(sync.placement.claimed)
+        if self._former_name:  # This node has all its data, and takes over its claims in the same moment.
+            if self.roster.records[self._former_name].state > ReplicaState.AWAY:
+                sync.placement.distrust()
+            self.roster.mark(self._former_name, ReplicaState.FORGOTTEN)
         self.roster.on_change, self._started_at = sync.follow_roster, self._time()
         self.roster.announce(
-            msgspec.structs.replace(me, shapes=self.roster.shapes, started=int(runtime.ports.clock.time()))
+            msgspec.structs.replace(me, shapes=self.roster.shapes, started=started, claims=claims)
         )
         self.messenger.serve("roster", list[Replica], self._answer_roster)
         self.messenger.serve("key_ids", object, self._answer_key_ids)
         sync.wake()
         period_s = runtime.config.gossip_s or 0.5
         self._repeat("anti-entropy", period_s, partial(self._run_round, sync))
-        self._repeat("looking for replicas", 2 * period_s, lambda: self._meet(self._strangers()))
+        self._repeat("looking for replicas", 2 * period_s, lambda: self.meet(self._strangers()))
         self._repeat("maintaining the replica", 1, partial(self._maintain, storage, sync))
         if self._collector is not None:
             self._repeat("collecting garbage", COLLECT_S, self._collector.run_round)
-        self._repeat("adopting unused replicas", 5, Orphans(runtime, storage).adopt)
+        self._repeat("adopting unused replicas", 5, Orphans(runtime, storage, self.roster).adopt)
+        if any(self._layouts.values()):
+            self._repeat("registering the replica", 1, self.registry.update)
         if (frontier := self._causal.frontier) is not None:
-            self._repeat("registering the replica", 1, frontier.register)
             self._repeat("searching for what sessions miss", 0, frontier.search)
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):
-                await self._meet(self._strangers())
+                await self.meet(self._strangers())
                 await sync.settle(pushed=False)
                 while self._behind():
                     await wait_at_most(sync.progress, 0.02)
         await self._save_roster()
+        await sync.placement.release()
 
     def _repeat(self, name: str, period_s: float, work: Callable[[], Awaitable[object]]) -> None:
         async def repeat() -> None:
@@ -196,6 +207,7 @@ class ReplicationBlock(Block):
         if self.local is not None:
             self.local.expire()
         await self._save_roster()
+        await sync.placement.release()
         await storage.maintain()
         for log in list(storage.logs.values()):
             # A node that is stopping keeps its copies: it will probably be back soon.
@@ -220,7 +232,7 @@ class ReplicationBlock(Block):
         members = self._membership.view.members.values()
         return [each for each in members if each.id not in ids and each.name != self.roster.me]
 
-    async def _meet(self, nodes: Iterable[Member | Replica]) -> bool:
+    async def meet(self, nodes: Iterable[Member | Replica]) -> bool:
         """Exchange rosters with `nodes`. Return as soon as one has answered, or False if none does."""
         tasks = [asyncio.create_task(exchange_rosters(self.messenger, self.roster, node)) for node in nodes]
         try:
@@ -243,7 +255,7 @@ class ReplicationBlock(Block):
             asked = self._time()
             async with self._refreshing:
                 if self._refreshed_at < asked:
-                    await self._meet(self._contacts())
+                    await self.meet(self._contacts())
                     self._refreshed_at, self._members = self._time(), dict(members)
                     self.messenger.channels.retain(each.address for each in self._contacts())
 
@@ -264,16 +276,16 @@ class ReplicationBlock(Block):
 
         Raises `NotFound`, `Conflict` if the node is running, and `Unavailable` if no node answers.
         """
-        if self.sync is None and not await self._meet(self._contacts()):
+        if self.sync is None and not await self.meet(self._contacts()):
             raise Unavailable("no node with replicas answered", hint="start one", outcome=Outcome.NOT_APPLIED)
         if name not in self.roster.records:
             known = ", ".join(record.name for record in await self.replicas())
             raise NotFound(f"there is no replica called {name!r}", hint=f"there are: {known}")
-        if name == self.roster.me or await self._meet([self.roster.records[name]]):
+        if name == self.roster.me or await self.meet([self.roster.records[name]]):
             raise Conflict(f"{name} is running, so it would join again at once", hint="stop it first")
         self.roster.mark(name, ReplicaState.FORGOTTEN)
         await self._save_roster()
-        if self.sync is None and not await self._meet(self._contacts()):
+        if self.sync is None and not await self.meet(self._contacts()):
             raise Unavailable(f"no node confirmed that {name} is forgotten", hint="try again")
 
     async def stored_bytes(self, tenant: str) -> int:
@@ -314,7 +326,11 @@ class ReplicationBlock(Block):
         """Return whether a peer that answers has changes that this node has lacked since it started."""
         sync, roster = self.sync, self.roster
         owned = [log for each in self.maps.values() for log in each.logs if roster.me in roster.owners(log)]
-        return sync is not None and not all(list(map(sync.serves, owned)))
+        if sync is None:
+            return False
+        # While a peer is missing, a partition may stay incomplete for long. The rest of the node works.
+        missing = any(each.failures for each in sync.peers.values())
+        return not all(list(map(sync.is_current if missing else sync.serves, owned)))
 
     def status(self) -> Mapping[str, Any]:
         return {} if self._inspector is None else self._inspector.status()
@@ -331,8 +347,20 @@ class ReplicationBlock(Block):
 
     async def retire(self) -> None:
         """Hand partitions to their next owners while this node can still serve them."""
-        if any(each.replicas for each in self.maps.values()):
-            await self._hand_off(ReplicaState.AWAY, self.runtime.config.drain_s / 2)
+        if (sync := self.sync) is None or not any(each.replicas for each in self.maps.values()):
+            return
+        await self._hand_off(ReplicaState.AWAY, self.runtime.config.drain_s / 2)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(_LEAVE_S, self.runtime.config.drain_s / 4)):
+                while any(map(self._can_take_over, sync.placement.claimed)):
+                    sync.survey()
+                    await sync.settle(pushed=True)
+                    await sync.placement.release()
+                    await asyncio.sleep(0.02)
+
+    def _can_take_over(self, log: str) -> bool:
+        owners = [self.roster.records[name] for name in self.roster.owners(log)]
+        return bool(owners) and not any(map(self.is_down, owners))
 
     async def drain(self, timeout_s: float) -> None:
         await self._hand_off(ReplicaState.ACTIVE, timeout_s)
@@ -341,11 +369,13 @@ class ReplicationBlock(Block):
         if self.storage is None or self.sync is None or self.roster.me not in self.roster.records:
             return
         await self._hand_off(ReplicaState.AWAY, _LEAVE_S)
-        peers, logs = self.sync.peers.values(), self.storage.logs.values()
-        if all(not log.seen or any(not peer.lacks(log) for peer in peers) for log in logs):
+        sync, peers = self.sync, self.sync.peers.values()
+        logs = [log for log in self.storage.logs.values() if log.seen]
+        if any(all(peer.lacks(log) for peer in peers) for log in logs):
+            if any(peer.record.state is ReplicaState.ACTIVE for peer in peers):
+                _log.warning("some writes are only in %s: start a node on it again", self.storage.directory)
+        elif not sync.placement.claimed and all(sync.handed_off(log) for log in logs if "#" in log.name):
             await self._hand_off(ReplicaState.STOPPED, _LEAVE_S / 2)
-        elif any(peer.record.state is ReplicaState.ACTIVE for peer in peers):
-            _log.warning("some writes are only in %s: start a node on it again", self.storage.directory)
         await self._save_roster()
 
     async def _hand_off(self, state: ReplicaState, timeout_s: float) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from ..codec import EncryptionKeys
 from ..errors import AlreadyExists, CorruptData, InvalidConfiguration
 from ..runtime import NodeConfig, Runtime
+from .roster import ReplicaState, Roster, read_roster
 from .schema import check_stored
 from .storage import Storage, is_in_use
 
@@ -51,10 +52,11 @@ class Orphans:
     as they are.
     """
 
-    def __init__(self, runtime: Runtime, storage: Storage) -> None:
+    def __init__(self, runtime: Runtime, storage: Storage, roster: Roster) -> None:
         self._entropy = runtime.ports.entropy
         self._storage = storage
         self._unused: dict[Path, bytes] = {}
+        self._roster = roster
 
     async def adopt(self) -> None:
         """Merge each replica that has been unused since the last call, unless it was merged before."""
@@ -66,6 +68,15 @@ class Orphans:
             if settled and storage.meta.get(key) != files:
                 await self._merge(directory)
                 await storage.put_meta(key, files)
+        # A node that is away has nothing more to hand off once its files are merged.
+        merged = {
+            storage.meta.get(f"adopted-id/{directory.name}")
+            for directory, files in self._unused.items()
+            if storage.meta.get(f"adopted/{directory.name}") == files
+        }
+        for record in list(self._roster.records.values()):
+            if record.state is ReplicaState.AWAY and record.id.encode() in merged:
+                self._roster.mark(record.name, ReplicaState.STOPPED)
 
     def _find(self) -> Iterator[tuple[Path, bytes]]:
         own = self._storage.directory
@@ -91,3 +102,8 @@ class Orphans:
             if name in storage.logs and not storage.log(name).seen.dominates(log.seen):
                 _log.info("merging %s from the unused replica in %s", name, directory)
                 await storage.log(name).join(log.table, log.seen)
+        if "roster" in orphan.meta and not directory.name.startswith(IMPORTED):
+            name, records = read_roster(orphan.meta["roster"])
+            node = next(each for each in records if each.name == name)
+            if node.maps.keys() <= self._roster.shapes.keys():
+                await storage.put_meta(f"adopted-id/{directory.name}", node.id.encode())

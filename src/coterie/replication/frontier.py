@@ -12,17 +12,12 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from ..codec import record_decoder
 from ..crdt import Delta, VersionVector
 from ..errors import CoterieError, NotHereYet
-from ..ports.store import Commit, Put
 from ..repeats import Repeats
-from ..runtime import read_all
 from ..runtime.sessions import Dependency
 from .history import Numbers
-from .roster import CAUSAL, IN_CAUSAL_LOG, Replica, ReplicaState
+from .roster import CAUSAL, IN_CAUSAL_LOG, ReplicaState
 from .sync import Synchronizer
 
 if TYPE_CHECKING:
@@ -31,7 +26,6 @@ if TYPE_CHECKING:
 __all__ = ["Frontier"]
 
 _log = logging.getLogger("coterie.replication")
-_read_replica = record_decoder(Replica, "the name of a replica")
 
 MAX_DOTS = 16
 _COMPACT_EVERY_S = 10.0
@@ -49,13 +43,11 @@ class Frontier:
 
     def __init__(self, block: ReplicationBlock, sync: Synchronizer) -> None:
         self._block, self._sync, self._log = block, sync, sync.log(CAUSAL)
-        self._store, self._prefix = block.runtime.ports.store, f"{block.runtime.app.name}/causal-replica/"
         self._time = asyncio.get_running_loop().time
         self._missing: set[Dependency] = set()
         self._lost: dict[Dependency, float] = {}  # Until when each counts as lost.
         self._wanted = asyncio.Event()
         self._compacted_at = float("-inf")
-        self._registered = -1
         self._repeats = Repeats()
         block.messenger.serve("causal", object, self._report)
 
@@ -103,29 +95,6 @@ class Frontier:
             hint += "; if a node is gone for good, run `coterie maps forget`"
         return NotHereYet(message, hint=hint)
 
-    async def register(self) -> None:
-        """Keep this replica's name in the Store, and remove the names of forgotten ones.
-
-        Without that list, replicas that have never met would declare each other's writes lost.
-        """
-        roster = self._block.roster
-        if self._registered == (revision := roster.revision):
-            return
-        maps = {name: each.layout for name, each in self._block.maps.items()}
-        me = msgspec.msgpack.encode(Replica(roster.me, "", "", "", maps, state=ReplicaState.AWAY))
-        forgotten = {name for name, each in roster.records.items() if each.state is ReplicaState.FORGOTTEN}
-        with suppress(CoterieError, TimeoutError):  # A replica works without the Store.
-            async with asyncio.timeout(_STEP_S):
-                names = [each.name for each in await self._registry()]
-                if roster.me not in names:
-                    await self._store.commit(Commit((Put(self._prefix + roster.me, me),)))
-                for name in filter(forgotten.__contains__, names):
-                    await self._store.commit(Commit((), (self._prefix + name,)))
-                self._registered = revision
-
-    async def _registry(self) -> list[Replica]:
-        return [_read_replica(entry.value) for entry in await read_all(self._store, self._prefix)]
-
     async def compact(self) -> None:
         """Write an empty change if `dots` would make a long token."""
         rested = self._time() > self._compacted_at + _COMPACT_EVERY_S
@@ -152,7 +121,7 @@ class Frontier:
         if any(peer.failures and peer.record.state is ReplicaState.ACTIVE for peer in peers):
             return []
         # A stranger enters the roster, so that operators can see and forget it. Its own record outranks this.
-        roster.merge(each for each in await self._registry() if each.name != roster.me)
+        roster.merge(each for each in await self._block.registry.read() if each.name != roster.me)
         digest, everything = roster.digest, VersionVector()
         for peer in [each for each in self._sync.peers.values() if each.record.declares(CAUSAL)]:
             if peer.record.state is ReplicaState.STOPPED:  # It has handed off its writes, perhaps in vain.

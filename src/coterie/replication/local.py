@@ -70,7 +70,7 @@ class _Feed:
 
 
 class LocalReplica:
-    """With `strict`, an operation is refused unless the copy has caught up: see `Synchronizer.serves`."""
+    """With `strict`, an operation is refused unless the copy has caught up: see `Synchronizer.is_current`."""
 
     def __init__(self, sync: Synchronizer, roster: Roster, counters: Counters) -> None:
         self.name: str = roster.me
@@ -80,20 +80,29 @@ class LocalReplica:
         self._feeds: dict[str, _Feed] = {}
         self._time = asyncio.get_running_loop().time
 
-    def log(self, name: str, *, strict: bool) -> ReplicaLog:
-        """Return a log. Raises `Unavailable`."""
-        if strict and not self._sync.serves(name):
+    def log(self, name: str) -> ReplicaLog:
+        """Return a log, in whatever state it is."""
+        return self._sync.log(name)
+
+    def readable(self, name: str, *, strict: bool) -> ReplicaLog:
+        """Return a log that may answer a read. Raises `Unavailable`."""
+        if not self._sync.placement.is_complete(name) or (strict and not self._sync.is_current(name)):
             raise Unavailable(f"{self.name} has no current copy of {name!r}", outcome=Outcome.NOT_APPLIED)
         return self._sync.log(name)
 
-    async def serving(self, logs: Sequence[str]) -> list[str]:
-        """Return those of `logs` that have caught up."""
-        return [name for name in logs if self._sync.serves(name)]
+    async def serving(self, logs: Sequence[str]) -> dict[str, bool]:
+        """Return those of `logs` that are readable, each with whether it also is with `strict`."""
+        return {name: self._sync.is_current(name) for name in logs if self._sync.placement.is_complete(name)}
 
     async def read(self, name: str, key: str, *, strict: bool) -> State:
         """Return the state of a key."""
-        log = self.log(name, strict=strict)
+        log = self.readable(name, strict=strict)
         return log.get(key), log.seen.copy()
+
+    async def peek(self, name: str, key: str) -> tuple[State, int]:
+        """Return what this node has of a key, even if that is only a hint, and the digest of its roster."""
+        log = self.log(name)
+        return (log.get(key), log.seen.copy()), self._roster.digest
 
     async def repair(self, name: str) -> None:
         """Send the other replicas what they lack of a log."""
@@ -111,10 +120,10 @@ class LocalReplica:
         writer: int = 0,
     ) -> State:
         """Change a key, and wait up to `wait_s` until `quorum` of its owners have the change on disk."""
-        log = self.log(name, strict=strict)
+        log = self.readable(name, strict=strict)
         entries, dot = await log.write(key, mutate, writer)
         self._counters.updates += dot is not None
-        if quorum > 1:
+        if quorum > 1 or ("#" in name and self._roster.replicas(name) == 1):
             await self._replicated(log, dot, quorum, wait_s)
         return entries, log.seen
 
@@ -123,23 +132,32 @@ class LocalReplica:
         needed = log.seen.copy() if dot is None else dict([dot])
 
         def confirmed() -> int:
-            owners, peers = self._roster.owners(log.name), self._sync.peers
-            vectors = (peers[name].vector(log.name) for name in owners if name in peers)
-            return (self.name in owners) + sum(
+            holders, peers = self._roster.holders(log.name), self._sync.peers
+            vectors = (peers[name].vector(log.name) for name in holders if name in peers)
+            return (self.name in holders) + sum(
                 each is not None and each.dominates(needed) for each in vectors
             )
+
+        def moving() -> int:
+            """Return how many holders there are beyond `replicas`. Each raises the quorum by one."""
+            roster = self._roster
+            return max(0, len(roster.holders(log.name)) - roster.replicas(log.name)) if "#" in log.name else 0
 
         if dot is None or any(peer.failures for peer in self._sync.peers.values()):
             self._sync.wake(log.name)
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                while confirmed() < quorum:
+                while confirmed() < quorum + moving():
                     await self._sync.progress.wait()
                 return
         self._counters.quorum_failures += 1
+        hint = f"it is stored on {self.name} and will spread, so repeat it only if that does no harm"
+        if moving():
+            hint += ". A former owner still counts: if it is gone for good, run `coterie maps forget`"
         raise Unavailable(
-            f"only {confirmed()} of the {quorum} replicas that write={quorum} needs confirmed the change",
-            hint=f"it is stored on {self.name} and will spread, so repeat it only if that does no harm",
+            f"only {confirmed()} of the {quorum + moving()} replicas that write={quorum} needs "
+            "confirmed the change",
+            hint=hint,
             outcome=Outcome.UNKNOWN,
         )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -17,15 +17,17 @@ from ..errors import (
     TooLarge,
     Unavailable,
 )
+from ..membership import Member
 from ..ports.wire import Failure
 from ..runtime import Runtime
 from ..runtime.channels import Channels
-from .roster import digest_of
+from .roster import Replica, digest_of
 from .skew import CheckedClock
 
-__all__ = ["TIMEOUT_S", "Counters", "Messenger"]
+__all__ = ["TIMEOUT_S", "Addressed", "Counters", "Messenger"]
 
 T = TypeVar("T")
+Addressed: TypeAlias = Member | Replica
 
 TIMEOUT_S = 3.0
 _PASSED_ON = {each.code: each for each in (CorruptData, NotHereYet, Overloaded, ProtocolError, TooLarge)}
@@ -84,9 +86,11 @@ class Messenger:
         return answer(msgspec.msgpack.decode(body, type=tp))
 
     async def ask(
-        self, node: Any, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
+        self, node: Addressed, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
     ) -> T:
-        """Ask a `Replica` or a `Member`. Raises a `CoterieError` with the true outcome."""
+        """Ask a node. Raises a `CoterieError` with the true outcome."""
+        if not node.address:
+            raise Unavailable(f"{node.name} has never been reached", outcome=Outcome.NOT_APPLIED)
         request, channel = _encode((self._recipient(node.name), body)), self.channels[node.address]
         try:
             reply = await channel.request(f"_node.replica.{question}", request, timeout_s=timeout_s)

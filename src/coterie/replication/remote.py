@@ -57,12 +57,16 @@ class RemoteReplica:
                 error.outcome = Outcome.NOT_APPLIED
             raise
 
-    async def serving(self, logs: Sequence[str]) -> list[str]:
-        return await self._ask("serving", logs, list[str])
+    async def serving(self, logs: Sequence[str]) -> dict[str, bool]:
+        return await self._ask("serving", logs, dict[str, bool])
 
     async def read(self, name: str, key: str, *, strict: bool) -> State:
         entries, seen = await self._ask("read", (name, key, strict), tuple[bytes, Numbers])
         return Entries.decode(entries), VersionVector(seen)
+
+    async def peek(self, name: str, key: str) -> tuple[State, int]:
+        entries, seen, roster = await self._ask("peek", (name, key), tuple[bytes, Numbers, int])
+        return (Entries.decode(entries), VersionVector(seen)), roster
 
     async def repair(self, name: str) -> None:
         await self._ask("repair", name, object)
@@ -134,6 +138,7 @@ class ReplicaServer:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         messenger.serve("serving", list[str], local.serving)
         messenger.serve("read", tuple[str, str, bool], self._read)
+        messenger.serve("peek", tuple[str, str], self._peek)
         messenger.serve("repair", str, local.repair)
         messenger.serve("borrow", tuple[str, str, bool], self._lend)
         messenger.serve("commit", tuple[int, bytes, int, float], self._commit)
@@ -146,9 +151,13 @@ class ReplicaServer:
         entries, seen = await self._local.read(name, key, strict=strict)
         return entries.encode(), seen
 
+    async def _peek(self, request: tuple[str, str]) -> tuple[bytes, Numbers, int]:
+        (entries, seen), roster = await self._local.peek(*request)
+        return entries.encode(), seen, roster
+
     async def _lend(self, request: tuple[str, str, bool]) -> tuple[int, Dot, bytes, float]:
         name, key, strict = request
-        log, lock = self._local.log(name, strict=strict), self._locks.setdefault(key, asyncio.Lock())
+        log, lock = self._local.readable(name, strict=strict), self._locks.setdefault(key, asyncio.Lock())
         await lock.acquire()
         id_, dot, entries = self._new_id(), log.next_dot(log.lent_writer), log.latest(key)
         timer = asyncio.get_running_loop().call_later(LOAN_S, self._end, id_)
@@ -193,7 +202,7 @@ class ReplicaServer:
         return seen if loan.log.name == CAUSAL else {}
 
     async def _page(self, request: tuple[list[str], str, str]) -> tuple[Rows, list[int]]:
-        epochs = [self._local.log(name, strict=False).writer for name in request[0]]
+        epochs = [self._local.readable(name, strict=False).writer for name in request[0]]
         return _encoded(page_of(self._local.rows(*request))), epochs
 
     async def _poll(self, watcher: str) -> tuple[bool, Rows]:

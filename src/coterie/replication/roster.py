@@ -14,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 
+from ..codec import record_decoder
 from ..crdt.shapes import Shape, mismatch
 
 __all__ = [
@@ -23,8 +24,10 @@ __all__ = [
     "Replica",
     "ReplicaState",
     "Roster",
+    "claims_of",
     "digest_of",
     "logs_of",
+    "read_roster",
 ]
 
 CAUSAL = "~causal"
@@ -68,6 +71,8 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     state: ReplicaState = ReplicaState.ACTIVE
     shapes: dict[Short, Shape] = {}
     """The type of each map."""
+    claims: dict[Short, int] = {}
+    """By map, a bit for each partition that it holds. See `Placement`."""
 
     @property
     def rank(self) -> tuple[int, int, str]:
@@ -82,11 +87,24 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
         return self.maps.get(name, 0) > 0 if partitioned else self.maps.get(name) == 0
 
 
+read_roster: Callable[[bytes], tuple[str, list[Replica]]] = record_decoder(
+    tuple[str, list[Replica]], "the roster of replicas"
+)
+
+
 def logs_of(name: str, replicas: int) -> tuple[str, ...]:
     """Return the logs that hold a map."""
     if replicas > 0:
         return tuple(f"{name}#{partition}" for partition in range(PARTITIONS))
     return (CAUSAL if replicas == IN_CAUSAL_LOG else name,)
+
+
+def claims_of(logs: Iterable[str]) -> dict[str, int]:
+    """Return the `Replica.claims` for these partitions."""
+    claims: dict[str, int] = {}
+    for name, _, partition in sorted(log.partition("#") for log in logs):
+        claims[name] = claims.get(name, 0) | 1 << int(partition)
+    return claims
 
 
 def digest_of(value: object) -> int:
@@ -109,7 +127,10 @@ class Roster:
         self.revision: int = 0
         self.digest: int = 0
         self.on_change: Callable[[], None] = lambda: None
+        self.on_dismissal: Callable[[], None] = lambda: None
+        """Is called when this node learns that others have counted it as stopped or forgotten."""
         self._owners: dict[str, tuple[str, ...]] = {}
+        self._holders: dict[str, tuple[str, ...]] = {}
 
     def merge(self, records: Iterable[Replica]) -> None:
         """Take over the records that outrank the known ones."""
@@ -122,6 +143,8 @@ class Roster:
                 self.records[record.name], changed = record, True
             elif self.rival is None or record.rank > self.rival.rank:
                 self.rival = record
+                if record.state > ReplicaState.AWAY:
+                    self.on_dismissal()
         if changed:
             self._changed()
 
@@ -152,6 +175,7 @@ class Roster:
         self.revision += 1
         self.digest = digest_of(sorted((name, each.rank) for name, each in self.records.items()))
         self._owners.clear()
+        self._holders.clear()
         self.on_change()
 
     def shares(self, record: Replica, log: str) -> bool:
@@ -162,6 +186,26 @@ class Roster:
         """Return a map of a log that has an incompatible type on a node, or "" if there is none."""
         names = (name for node, name in self.mismatches if node == record.name)
         return next((name for name in names if log in logs_of(name, record.maps.get(name, 0))), "")
+
+    def replicas(self, log: str) -> int:
+        """Return the `replicas` of a partition's map, as this node declares it."""
+        return self.records[self.me].maps[log.partition("#")[0]]
+
+    def sharers(self, log: str) -> list[str]:
+        """Return the nodes that may have changes of a log that no other node has."""
+        records = self.records.values()
+        return [each.name for each in records if each.state <= ReplicaState.AWAY and self.shares(each, log)]
+
+    def holders(self, log: str) -> tuple[str, ...]:
+        """Return the nodes that count towards the quorums of a log. At rest, they are its owners."""
+        if log not in self._holders:
+            name, _, partition = log.partition("#")
+            self._holders[log] = tuple(
+                each
+                for each in self.sharers(log)
+                if not partition or self.records[each].claims.get(name, 0) >> int(partition) & 1
+            )
+        return self._holders[log]
 
     def owners(self, log: str) -> tuple[str, ...]:
         """Return the nodes that should hold a log, the preferred one first.

@@ -22,7 +22,9 @@ from ..errors import CoterieError, Outcome, Unavailable
 from ..runtime import Runtime
 from .history import Change, Numbers
 from .log import ReplicaLog
-from .messenger import Messenger
+from .messenger import Addressed, Messenger
+from .placement import Placement
+from .registry import Registry
 from .roster import Replica, ReplicaState, Roster, digest_of
 from .storage import Storage
 from .transfer import Transfers
@@ -51,13 +53,15 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     """The log's writer. A new one means that the vector may have fallen: a restored disk, or a hand-off."""
     revision: int
     raised: Numbers
-    owner: bool
+    complete: bool
+    """See `Placement`."""
     refusal: str = ""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
     sender: str
     logs: dict[str, Push]
+    roster: int = 0
 
     @property
     def survey(self) -> bool:
@@ -78,9 +82,10 @@ class _View:
     epoch: int = 0
     revision: int = 0
     seen: VersionVector = field(default_factory=VersionVector)
-    owner_at: int = -1
-    """The revision of this node's roster at which the peer last said that it owns the log."""
-    complete_at: int = -1
+    complete: bool = False
+    agreed_at: int = -1
+    """The revision of this node's roster that the peer shared when it last reported."""
+    level_at: int = -1
     """The revision of this node's log at which the peer had all of it."""
     refusal: str = ""
 
@@ -117,21 +122,30 @@ class Peer:
         view = self.views.get(log.name)
         if view is None:
             return bool(log.seen)
-        if view.complete_at != log.revision and view.seen.dominates(log.seen):
-            view.complete_at = log.revision
-        return view.complete_at != log.revision
+        if view.level_at != log.revision and view.seen.dominates(log.seen):
+            view.level_at = log.revision
+        return view.level_at != log.revision
 
 
-async def exchange_rosters(messenger: Messenger, roster: Roster, node: object) -> None:
-    """Merge `roster` with that of a node, on both sides."""
-    roster.merge(await messenger.ask(node, "roster", list(roster.records.values()), list[Replica]))
+async def exchange_rosters(messenger: Messenger, roster: Roster, node: Addressed) -> bool:
+    """Merge `roster` with that of a node, on both sides. Return whether they are equal now."""
+    theirs = await messenger.ask(node, "roster", list(roster.records.values()), list[Replica])
+    roster.merge(theirs)
+    return {each.name: each for each in theirs} == roster.records
 
 
 class Synchronizer:
     """Keeps the logs `names` of this node and of its peers the same."""
 
     def __init__(
-        self, runtime: Runtime, storage: Storage, roster: Roster, messenger: Messenger, names: Iterable[str]
+        self,
+        runtime: Runtime,
+        storage: Storage,
+        roster: Roster,
+        messenger: Messenger,
+        *,
+        registry: Registry,
+        names: Iterable[str],
     ) -> None:
         self.peers: dict[str, Peer] = {}
         self.holds: list[Callable[[str], Iterable[VersionVector]]] = []
@@ -149,6 +163,9 @@ class Synchronizer:
         self._recent: dict[str, VersionVector] = {}  # The vectors at the last round, and at the one before.
         self._overdue: dict[str, VersionVector] = {}
         self._caught_up: dict[str, int] = {}  # The epoch in which a log has caught up.
+        partitions = [name for name in self._logs if "#" in name]
+        self.placement: Placement = Placement(self, storage, roster, registry, partitions)
+        roster.on_dismissal = self.placement.distrust
         storage.on_write = self._wake_peers
         messenger.serve("sync", Request, self._answer)
 
@@ -171,6 +188,13 @@ class Synchronizer:
             peer.retry.set()
             peer.work.set()
         self._messenger.channels.retain(peer.record.address for peer in self.peers.values())
+        self.placement.claim()
+
+    def survey(self) -> None:
+        """Ask all peers for their version vectors."""
+        for peer in self.peers.values():
+            peer.survey = True
+        self._wake_peers()
 
     def _wake_peers(self) -> None:
         for peer in self.peers.values():
@@ -200,8 +224,10 @@ class Synchronizer:
             if digest != peer.digest or self._rounds % _IDLE_ROUNDS == 0 or any(self._owed(peer)):
                 peer.survey = True
                 peer.work.set()
+        if self.placement.moving:
+            self.survey()
         for name, log in self._logs.items():
-            self.serves(name)
+            self.is_current(name)
             if log.history.size:
                 log.truncate(self.stable(name))
         self._storage.limit_history()
@@ -221,26 +247,32 @@ class Synchronizer:
         return meet([self.log(log).seen, *(each or {} for each in self.vectors(log).values()), *held])
 
     def serves(self, name: str) -> bool:
-        """Return whether this copy is fit to be read: it has caught up once, and has not been handed off."""
-        log, owner = self.log(name), self._roster.me in self._roster.owners(name)
-        if not owner and not log.seen:
+        """Return whether this copy is the best choice for a read."""
+        return self.is_current(name) and self.placement.is_complete(name)
+
+    def is_current(self, name: str) -> bool:
+        """Return whether this copy has caught up once with the peers that answer."""
+        log = self.log(name)
+        if self._roster.me not in self._roster.holders(name):
             self._caught_up.pop(name, None)
-        elif owner and self._caught_up.get(name) != log.writer:
+        elif self._caught_up.get(name) != log.writer:
             peers = [peer for peer in self.peers.values() if not peer.failures]
             if all(peer.reachable and log.seen.dominates(peer.vector(name) or {}) for peer in peers):
                 self._caught_up[name] = log.writer
         return self._caught_up.get(name) == log.writer
 
+    def agreed(self, node: str, log: str) -> _View | None:
+        """Return a peer's last report of a log, if the peer had this node's current roster at the time."""
+        view = self.peers[node].views.get(log) if node in self.peers else None
+        return view if view and view.agreed_at == self._roster.revision else None
+
     def handed_off(self, log: ReplicaLog) -> bool:
         """Return whether the log belongs to other nodes, which agree that it does, and have all of it."""
-        owners = [self.peers.get(name) for name in self._roster.owners(log.name)]
-        return bool(log.seen and owners) and all(
-            peer is not None
-            and peer.reachable
-            and not peer.lacks(log)
-            # Without this, two nodes with different rosters could each leave the log to the other.
-            and peer.views[log.name].owner_at == self._roster.revision
-            for peer in owners
+        owners = self._roster.owners(log.name)
+        return bool(log.seen and owners and log.name not in self.placement.claimed) and all(
+            # Two nodes with different rosters could each leave the log to the other.
+            self.agreed(name, log.name) and self.peers[name].reachable and not self.peers[name].lacks(log)
+            for name in owners
         )
 
     async def settle(self, *, pushed: bool) -> None:
@@ -256,8 +288,8 @@ class Synchronizer:
         await self._background.stop()
 
     def _owed(self, peer: Peer) -> Iterable[ReplicaLog]:
-        name, owners = peer.record.name, self._roster.owners
-        return (log for log in self._logs.values() if peer.lacks(log) and name in owners(log.name))
+        name, holders = peer.record.name, self._roster.holders
+        return (log for log in self._logs.values() if name in holders(log.name) and peer.lacks(log))
 
     async def _serve_peer(self, peer: Peer) -> None:
         name = peer.record.name
@@ -305,7 +337,7 @@ class Synchronizer:
                 # A gap that is younger than a round will probably be filled from another node's history.
                 sending = partial(self._send_state, peer, view, log)
                 peer.transfer = self._background.run(f"sending the state of {log.name}", sending)
-        return Request(self._roster.me, logs)
+        return Request(self._roster.me, logs, self._roster.digest)
 
     async def _send_state(self, peer: Peer, view: _View, log: ReplicaLog) -> None:
         try:
@@ -325,6 +357,11 @@ class Synchronizer:
         peer.contact_at = self._clock.time()
         peer.clock_offset_s = reply.time_ms / 1000 + (self._clock.monotonic() - began) / 2 - peer.contact_at
         peer.clock_origin_s = peer.contact_at + peer.clock_offset_s - self._clock.boottime()
+        agreed, ask_again = reply.roster == self._roster.digest, False
+        if (
+            not agreed
+        ):  # First, because no write may count a confirmation but miss a claim that came before it.
+            ask_again = await exchange_rosters(self._messenger, self._roster, peer.record)
         for name in request.logs:
             if (report := reply.logs.get(name)) is None or self._roster.mismatched(peer.record, name):
                 peer.views.pop(name, None)
@@ -336,13 +373,11 @@ class Synchronizer:
                 self._overdue[name] = self._recent[name] = self._logs[name].seen.copy()
             view.seen.join(report.raised)
             view.revision, view.refusal = report.revision, report.refusal
-            view.owner_at = revision if report.owner else -1
+            view.complete, view.agreed_at = report.complete, revision if agreed else -1
             if report.refusal and report.refusal != peer.problem:
                 _log.warning("%s refuses changes of %s: %s", peer.record.name, name, report.refusal)
-        if request.survey and reply.roster != self._roster.digest:
-            await exchange_rosters(self._messenger, self._roster, peer.record)
         if request.survey and revision == self._roster.revision:
-            peer.survey = False
+            peer.survey = ask_again
         if peer.failures or not request.survey:
             peer.problem = max((report.refusal for report in reply.logs.values()), default="")
         peer.reachable, peer.failures = True, 0
@@ -362,12 +397,13 @@ class Synchronizer:
         pushes = {self._logs[name]: push for name, push in request.logs.items() if name in self._logs}
         # Changes that were chosen for an earlier epoch may depend on some that this copy no longer has.
         taken = [log for log, push in pushes.items() if push.changes and push.epoch == log.writer]
-        results = await asyncio.gather(*(self._take(peer, log, pushes[log]) for log in taken))
+        sender = peer if request.roster == self._roster.digest else None
+        results = await asyncio.gather(*(self._take(sender, log, pushes[log]) for log in taken))
         refusals, reports = dict(zip(taken, results, strict=True)), {}
         for log, push in pushes.items():
             raised = log.raised_since(push.revision if push.epoch == log.writer else 0)
-            owner = self._roster.me in self._roster.owners(log.name)
-            reports[log.name] = Report(log.writer, log.revision, raised, owner, refusals.get(log, ""))
+            complete = self.placement.is_complete(log.name)
+            reports[log.name] = Report(log.writer, log.revision, raised, complete, refusals.get(log, ""))
         return Reply(reports, self._roster.digest, int(self._clock.time() * 1000))
 
     async def _take(self, peer: Peer | None, log: ReplicaLog, push: Push) -> str:
@@ -377,9 +413,8 @@ class Synchronizer:
         except CoterieError as error:
             return error.message
         if peer is not None and (view := peer.views.get(log.name)) and view.epoch == push.sender_epoch:
-            view.seen.join(
-                dict(sorted(dot for change in push.changes for dot in change.dots))
-            )  # Do not send them back.
+            # Do not send them back.
+            view.seen.join(dict(sorted(dot for change in push.changes for dot in change.dots)))
         return ""
 
 

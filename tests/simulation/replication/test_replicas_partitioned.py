@@ -6,14 +6,19 @@ import asyncio
 import collections
 import itertools
 import os
+from collections.abc import Awaitable
 
 import pytest
 from mutation import fails_with_mutant
-from replica_site import Site, like, likes, simulated, spread
+from replica_site import Site, like, likes, simulated, spread, until
 
-from coterie import CoterieError, Outcome, Unavailable
+from coterie import App, CoterieError, Counter, Outcome, Unavailable
 from coterie.replication import block, journal, storage
+from coterie.replication.access import Access
+from coterie.replication.local import LocalReplica
 from coterie.replication.log import ReplicaLog
+from coterie.replication.placement import Placement
+from coterie.replication.roster import ReplicaState
 from coterie.replication.sync import Synchronizer
 
 KEYS = [f"k{number:02}" for number in range(40)]
@@ -49,28 +54,88 @@ async def test_a_node_keeps_writes_for_unreachable_owners_and_hands_them_off(sit
         site.world.partition("a")
         await site.on("a", like(key))
         for attempt in (likes.get(key), likes.delete(key), like(key, write=2)):
-            with pytest.raises(Unavailable) as refused:
+            with pytest.raises(Unavailable) as error:
                 await site.on("a", attempt)
-            assert refused.value.outcome is Outcome.NOT_APPLIED
+            assert error.value.outcome is Outcome.NOT_APPLIED
         site.world.heal()
         await site.agree("abc", ONCE | {key: total}, likes)
         assert holders(site, key) == "bc"
 
 
+async def refused(attempt: Awaitable[object], match: str) -> None:
+    with pytest.raises(Unavailable, match=match):
+        await attempt
+
+
 @simulated
-async def test_a_former_owner_does_not_count_towards_a_quorum(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await site.start("ab", spread)
+async def test_a_read_of_all_replicas_finds_a_hint_or_fails(site: Site) -> None:
+    await site.start("abc", spread)
+    await site.connect("x", spread)
     await site.on("a", like(*KEYS, write=2))
-    monkeypatch.setattr(Synchronizer, "handed_off", lambda *_: False)  # Former owners keep their copies.
-    await site.start("c", spread)
-    await asyncio.sleep(5)
-    key = next(key for key in KEYS if holders(site, key) == "abc")
+    await asyncio.sleep(3)
+    key = next(key for key in KEYS if holders(site, key) == "bc")
+    site.world.partition("a", ["b", "c"])
+    await site.on("a", like(key))
+    assert await site.on("x", likes.get(key, read=2)) == 2
+    await refused(site.on("b", likes.get(key, read=2)), "needs every node")
+
+
+@simulated
+async def test_quorums_overlap_when_two_sides_disagree_about_the_owners(site: Site) -> None:
+    await site.start("abc", spread)
+    await site.on("a", like(*KEYS, write=2))
+    await asyncio.sleep(3)
+    key, other = (next(key for key in KEYS if holders(site, key) == pair) for pair in ("bc", "ab"))
     site.world.partition("c")
-    await site.on("c", like(key))
-    with pytest.raises(Unavailable, match="1 of the 2 replicas"):
-        await site.on("a", likes.get(key, read=2))
+    await site.on("a", give_up_on(site.block("a"), "c"))
+    await until(lambda: holders(site, key) == "abc")
+    await site.on("a", like(other, write=2))
+    await refused(site.on("a", like(key, write=2)), "A former owner still counts")
+    assert await site.on("c", likes.get(key)) == 1  # That is why.
+    site.world.kill("c")
+    await site.on("a", site.block("a").forget("c"))
+    await site.on("a", like(key, write=2))
+
+
+async def give_up_on(node: block.ReplicationBlock, name: str) -> None:
+    node.roster.mark(name, ReplicaState.AWAY)
+
+
+@simulated
+async def test_keys_of_stopped_nodes_do_not_read_as_empty(site: Site) -> None:
+    await site.start("abc", spread)
+    await site.on("a", like(*KEYS, write=2))
+    await asyncio.sleep(3)
+    absent, here = (next(key for key in KEYS if holders(site, key) == pair) for pair in ("bc", "ab"))
+    await site.stop("abc")
+    await site.start("d", spread)  # It has met none of them.
+    await refused(site.on("d", likes.get(here)), "bring back a, b, c")
+    await site.start("a", spread)
+    assert not site.nodes["a"].ready()
+    assert await site.on("d", likes.get(here)) == 1
+    for attempt in (likes.get(absent), likes.delete(absent), anext(likes.scan())):
+        await refused(site.on("a", attempt), "bring back b, c")
+    await site.on("a", like(absent))
+    await site.start("b", spread)
+    await site.agree("abd", ONCE | {absent: 2}, likes)
+
+
+@simulated
+async def test_one_replica_takes_no_hints_and_moves_with_a_rolling_restart(site: Site) -> None:
+    program = App("shop")
+    views = program.map("views", Counter, consistency="eventual", replicas=1)
+    await site.start("a", program)
+    await site.on("a", views.put("home", 1))
+    await site.start("b", program)
+    for host, other in ("ab", "ba"):
+        await site.stop(host)
+        assert site.block(other).roster.records[host].state is ReplicaState.STOPPED
+        assert await site.on(other, views.get("home")) == 1
+        await site.start(host, program)
+    await asyncio.sleep(2)
+    (owner,) = site.block("a").roster.holders(views.log_name("views/home"))
+    site.world.kill(owner)
+    await refused(site.on("ab".strip(owner), views.put("home", 2)), "no replica")
 
 
 @simulated
@@ -124,15 +189,36 @@ async def test_no_storm_loses_or_repeats_an_increment(
         assert [await site.on(host, likes.get(key)) for host in holders(site, key)] == [counts[key]] * 2
 
 
+HINTS = test_a_node_keeps_writes_for_unreachable_owners_and_hands_them_off
+STOPPED = test_keys_of_stopped_nodes_do_not_read_as_empty
+MUTANTS = {
+    "a hint is dropped too early": (Synchronizer.handed_off, "and all(", "or False and all(", HINTS),
+    "dots are reused after a hand-off": (
+        ReplicaLog._reset,
+        "self.writer: int = ",
+        "self.writer = vars(self).get('writer') or ",
+        HINTS,
+    ),
+    "reads ignore hints": (
+        Access.read,
+        "mapping.replicas > 1",
+        "0",
+        test_a_read_of_all_replicas_finds_a_hint_or_fails,
+    ),
+    "writes ignore former owners": (
+        LocalReplica._replicated,
+        "< quorum + moving()",
+        "< quorum",
+        test_quorums_overlap_when_two_sides_disagree_about_the_owners,
+    ),
+    "absent holders are ignored": (Placement._has_caught_up, "len(merged) < len(views)", "False", STOPPED),
+    "the registry is ignored": (Placement._has_caught_up, "earlier or ()", "()", STOPPED),
+}
+
+
 @pytest.mark.slow("src/coterie/replication")
-@pytest.mark.parametrize(
-    ("function", "old", "new"),
-    [
-        (Synchronizer.handed_off, "and all(", "and None not in owners or False and all("),
-        (ReplicaLog._reset, "self.writer: int = ", "self.writer = vars(self).get('writer') or "),
-    ],
-    ids=["a hint is dropped too early", "dots are reused after a hand-off"],
-)
-def test_a_broken_hand_off_is_caught(function: object, old: str, new: str) -> None:
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_broken_hand_off_is_caught(name: str) -> None:
+    function, old, new, test = MUTANTS[name]
     with fails_with_mutant(function, old, new):
-        test_a_node_keeps_writes_for_unreachable_owners_and_hands_them_off()
+        test()

@@ -60,8 +60,8 @@ class Write:
     acknowledged: Noted | None = None
     past: Past = field(default_factory=Past)
     quorum: int = 1
-    owners: tuple[str, ...] = ()
-    """The replicas of its key, if all nodes agreed on them."""
+    departed: tuple[object, ...] = ()
+    """The nodes that had left before it began."""
 
 
 class KeyHistory:

@@ -30,7 +30,7 @@ from ...history import MODELS
 from ...history.operations import show
 from .broken import Broken
 from .evidence import Noted
-from .merged import KeyHistory, Past
+from .merged import KeyHistory, Past, Write
 from .notebook import Notebook
 from .recording import SERVED
 
@@ -126,12 +126,13 @@ class ReplicaLedger(Observer):
             request.served = operation.call
             self.past(request.past, operation.call)
 
-    def owners(self, log: str, block: ReplicationBlock) -> tuple[str, ...]:
-        """Return the replicas of a log, or nothing while nodes disagree on them or hand changes off."""
-        first, *others = {each.roster.owners(log) for each in (block, *self._nodes.values())}
-        rest = (each.storage for host, each in self._nodes.items() if host not in first and each.storage)
-        handing_off = any(log in each.logs and each.logs[log].seen for each in rest)
-        return () if others or handing_off else first
+    def departed(self) -> tuple[ReplicationBlock, ...]:
+        """Return the nodes that are not running."""
+        return tuple(each for host, each in self._nodes.items() if not self._stage.world.host(host).running)
+
+    def replicas(self, mapping: MergedMap[Any], write: Write) -> int:
+        """Return the number that two quorums must exceed: by default, the nodes since the write."""
+        return mapping.replicas or sum(each not in write.departed for each in self._nodes.values())
 
     def judged(self, promise: str, broken: Broken | None) -> None:
         """Count a check, and keep the first broken promise."""
@@ -200,17 +201,13 @@ class _RecordedAccess:
             raise
 
     async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
-        ledger, log = self._ledger, mapping.log_name(key)
-        past, history, owners = ledger.past(), ledger.keys[key], ledger.owners(log, self._block)
-        overlapping = [
-            each
-            for each in history.writes.values()
-            if owners and each.owners == owners and each.quorum + quorum > len(owners)
-        ]
+        ledger = self._ledger
+        past, history = ledger.past(), ledger.keys[key]
+        acknowledged = [each for each in history.writes.values() if each.acknowledged]
         with self._noted("get", key) as noted:
             entries, seen = await self._inner.read(mapping, key, quorum)
         ledger.book.ok(noted, _text(entries))
-        if overlapping and owners == ledger.owners(log, self._block):
+        if overlapping := [e for e in acknowledged if e.quorum + quorum > ledger.replicas(mapping, e)]:
             ledger.judged("quorum reads", history.check(noted, (entries, seen), overlapping, "quorum"))
         if mapping.consistency == "causal":
             if any(past) and not CURRENT.get().session.stale:
@@ -219,8 +216,9 @@ class _RecordedAccess:
         return entries, seen
 
     async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
-        ledger, log = self._ledger, mapping.log_name(key)
-        past, history, owners = ledger.past(), ledger.keys[key], ledger.owners(log, self._block)
+        ledger = self._ledger
+        past, history = ledger.past(), ledger.keys[key]
+        departed = ledger.departed()
         drafts: list[tuple[Entries, Delta | None]] = []
 
         def drafted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
@@ -243,8 +241,7 @@ class _RecordedAccess:
             ledger.past(past.join(Past(write.bit if write else 0)))
         if write:
             ledger.checks["acknowledged writes"] += 1
-            write.acknowledged, write.past, write.quorum = noted, past, quorum
-            write.owners = owners if owners == ledger.owners(log, self._block) else ()
+            write.acknowledged, write.past, write.quorum, write.departed = noted, past, quorum, departed
         return entries, seen
 
 

@@ -1,0 +1,104 @@
+"""`Placement`: moves the partitions of maps with `replicas=N` so that quorums keep overlapping.
+
+An owner *claims* a partition in its roster record, which makes it a *holder*. Its copy becomes *complete*
+when it has caught up with the other holders, after they have learned of the claim. Only complete copies
+answer reads. A former owner releases its claim when all owners are complete.
+
+A write with `write=W` waits until at most N - W holders lack it, however many there are. So any N - W + 1
+complete copies have it, even on nodes that disagree about the owners. Cassandra's pending ranges are similar.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ..codec import ENCODER, record_decoder
+from ..errors import CoterieError
+from .log import ReplicaLog
+from .registry import Registry
+from .roster import Roster, claims_of
+from .storage import Storage
+
+if TYPE_CHECKING:
+    from .sync import Synchronizer
+
+__all__ = ["Placement"]
+
+_read = record_decoder(tuple[set[str], set[str]], "the partitions of a replica")
+
+
+class Placement:
+    """This node's part in that, for the partitions `logs`."""
+
+    def __init__(
+        self, sync: Synchronizer, storage: Storage, roster: Roster, registry: Registry, logs: list[str]
+    ) -> None:
+        self._sync, self._storage, self._roster, self._registry = sync, storage, roster, registry
+        self._logs = logs
+        claimed, complete = _read(storage.meta.get("partitions") or ENCODER.encode(((), ())))
+        self.claimed: set[str] = claimed.intersection(logs)
+        self._complete = complete.intersection(logs)
+
+    @property
+    def moving(self) -> list[str]:
+        """The partitions that this node is taking over or handing off."""
+        return [name for name in sorted(self.claimed) if not (self.is_complete(name) and self._owns(name))]
+
+    def _owns(self, name: str) -> bool:
+        return self._roster.me in self._roster.owners(name)
+
+    def claim(self) -> None:
+        """Claim the partitions that this node owns, and publish its claims if they have changed."""
+        self.claimed.update(filter(self._owns, self._logs))
+        me = self._roster.records[self._roster.me]
+        if me.claims != (claims := claims_of(self.claimed)):
+            self._roster.announce(msgspec.structs.replace(me, claims=claims))
+
+    def distrust(self) -> None:
+        """Catch up again before the next read, because writers have not been counting this node."""
+        self._complete.clear()
+
+    def is_complete(self, name: str) -> bool:
+        """Return whether this copy of a log may answer reads. One that is on every node always may."""
+        if name in self.claimed and name not in self._complete and self._has_caught_up(name):
+            self._complete.add(name)
+        return name in self._complete or "#" not in name
+
+    def _has_caught_up(self, name: str) -> bool:
+        roster, seen = self._roster, self._sync.log(name).seen
+        if not self._owns(name):
+            return False
+        views = [self._sync.agreed(each, name) for each in roster.holders(name) if each != roster.me]
+        merged = [view for view in views if view and seen.dominates(view.seen)]
+        sources = sum(view.complete for view in merged)
+        if len(merged) < len(views):  # At most N - 2 complete copies lack a write with a quorum.
+            return sources >= max(1, roster.replicas(name) - 1) and self._sync.is_current(name)
+        if sources:
+            return True
+        # The partition looks new. But a replica that this node has never met may have it.
+        revision, earlier = roster.revision, self._registry.earlier
+        roster.merge(earlier or ())
+        return earlier is not None and revision == roster.revision and self._sync.is_current(name)
+
+    async def release(self) -> None:
+        """Give up the claims that the owners have taken over, and save all claims."""
+        released = [name for name in self.moving if self._is_taken_over(self._sync.log(name))]
+        self._complete.difference_update(released)
+        with suppress(CoterieError):  # A node with a full disk keeps its claims.
+            if self._logs:
+                saved = sorted(self.claimed), sorted(self._complete)
+                await self._storage.put_meta("partitions", ENCODER.encode(saved))
+            # Only now: after a crash, no copy may be complete that writers have stopped counting.
+            self.claimed.difference_update(name for name in released if name not in self._complete)
+            self.claim()
+
+    def _is_taken_over(self, log: ReplicaLog) -> bool:
+        views = [self._sync.agreed(each, log.name) for each in self._roster.owners(log.name)]
+        if not log.seen and log.name not in self._complete:
+            return not self._owns(log.name)
+        # With fewer than N owners, this copy may be the only one of a write with a quorum.
+        needed = log.seen if len(views) < self._roster.replicas(log.name) else {}
+        return bool(views) and all(view and view.complete and view.seen.dominates(needed) for view in views)
