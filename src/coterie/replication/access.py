@@ -182,6 +182,21 @@ class Access:
         self._block.counters.hinted_writes += 1
         return entries, hints.log(name).seen
 
+    async def confirm(self, nodes: Sequence[str], name: str, key: str, quorum: int) -> None:
+        """Wait until `quorum` replicas, and this node's if it has one, have what one of `nodes` has."""
+        problems = []
+        for source in map(self._source, nodes):
+            try:
+                await source.write(name, key, _no_change, quorum=quorum, wait_s=quorum_s(), strict=False)
+                _, seen = await source.read(name, key, strict=False)
+            except Unavailable as error:
+                problems.append(error)
+            else:
+                return await self._repair(name, [source, self._block.local or source], seen)
+        failure = self._too_few(name, f"an earlier update of {key!r} has not reached its replicas", problems)
+        failure.outcome = Outcome.UNKNOWN
+        raise failure
+
     async def scan(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row, None]:
         """Yield the keys that start with `prefix`, in order."""
         async with aclosing(_scan(await self._cover(mapping), prefix)) as rows:
@@ -280,6 +295,10 @@ class Access:
 
     def _is_down(self, source: Source) -> bool:
         return isinstance(source, RemoteReplica) and (source.failing or self._block.is_down(source.record))
+
+
+def _no_change(entries: Entries, _dot: Dot) -> tuple[None, Entries]:
+    return None, entries
 
 
 async def _scan(cover: dict[Source, list[str]], prefix: str) -> AsyncGenerator[Row, None]:

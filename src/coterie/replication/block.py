@@ -30,6 +30,7 @@ from .inspection import Inspector
 from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import Counters, Messenger
+from .once import Once
 from .registry import Registry
 from .remote import ReplicaServer
 from .roster import Replica, ReplicaState, Roster, claims_of, read_roster
@@ -100,6 +101,7 @@ class ReplicationBlock(Block):
             self.runtime, storage, self.roster, self.messenger, registry=self.registry, names=logs
         )
         self.local = LocalReplica(self.sync, self.roster, self.counters)
+        self.runtime.bindings[Once] = Once(self)
         server = ReplicaServer(self.local, self.messenger, storage.new_writer)
         self._collector = Collector(self, storage, self.sync, server.finish_loans)
         self._inspector = Inspector(self, storage, self.sync, self._background)
@@ -151,6 +153,8 @@ class ReplicationBlock(Block):
         if self._collector is not None:
             self._repeat("collecting garbage", COLLECT_S, self._collector.run_round)
         self._repeat("adopting unused replicas", 5, Orphans(runtime, storage, self.roster).adopt)
+        if any(each.replicas for each in self.maps.values()):
+            self._background.run("moving partitions", sync.placement.run)
         if any(self._layouts.values()):
             self._repeat("registering the replica", 1, self.registry.update)
         if (frontier := self._causal.frontier) is not None:
@@ -159,7 +163,7 @@ class ReplicationBlock(Block):
             async with asyncio.timeout(_START_S):
                 await self.meet(self._strangers())
                 await sync.settle(pushed=False)
-                while self._behind():
+                while self._behind() or sync.placement.awaits_release:
                     await wait_at_most(sync.progress, 0.02)
         await self._save_roster()
         await sync.placement.release()
@@ -350,17 +354,7 @@ class ReplicationBlock(Block):
         if (sync := self.sync) is None or not any(each.replicas for each in self.maps.values()):
             return
         await self._hand_off(ReplicaState.AWAY, self.runtime.config.drain_s / 2)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(_LEAVE_S, self.runtime.config.drain_s / 4)):
-                while any(map(self._can_take_over, sync.placement.claimed)):
-                    sync.survey()
-                    await sync.settle(pushed=True)
-                    await sync.placement.release()
-                    await asyncio.sleep(0.02)
-
-    def _can_take_over(self, log: str) -> bool:
-        owners = [self.roster.records[name] for name in self.roster.owners(log)]
-        return bool(owners) and not any(map(self.is_down, owners))
+        await sync.placement.move(self.runtime.config.drain_s / 4)
 
     async def drain(self, timeout_s: float) -> None:
         await self._hand_off(ReplicaState.ACTIVE, timeout_s)

@@ -40,7 +40,6 @@ Mutator: TypeAlias = Callable[[Entries, Dot], tuple[Delta | None, Entries]]
 
 class _Applied(msgspec.Struct, array_like=True, tag=0):
     changes: list[Change]
-    advance: Numbers = {}
 
 
 class _Rows(msgspec.Struct, array_like=True, tag=1):
@@ -202,16 +201,15 @@ class ReplicaLog:
             raise CorruptData(f"an upload to {self.name!r} comes before one that it depends on")
         return upload.results(seen, lambda key: earlier[key] if key in earlier else self.latest(key), keys)
 
-    async def apply(self, changes: Iterable[Change], advance: Mapping[int, int] | None = None) -> None:
+    async def apply(self, changes: Iterable[Change]) -> None:
         """Durably apply the changes of other replicas, given in causal order. Known ones are skipped.
 
-        A filtered stream has gaps: `advance` is the vector that it leads to. Raises `CorruptData`, and
-        applies nothing, if a change is malformed or comes before its causes.
+        Raises `CorruptData`, and applies nothing, if a change is malformed or comes before its causes.
         """
         await self._unpaused()
-        new, results = self._evaluate(changes, self._head.copy(), gaps=advance is not None)
-        if new or advance or self._staged:
-            await self._stage(_Applied(new, dict(advance or {})), results)
+        new, results = self._evaluate(changes, self._head.copy(), gaps=False)
+        if new or self._staged:
+            await self._stage(_Applied(new), results)
 
     def _evaluate(
         self, changes: Iterable[Change], head: VersionVector, *, gaps: bool
@@ -245,8 +243,6 @@ class ReplicaLog:
             self._head[change.writer] = change.number
             if change.key == UPLOAD:
                 self._head.join(dict(change.dots))
-        if record.advance:
-            self._head.join(VersionVector(record.advance))
         return durable
 
     def _append(self, record: object, publish: Callable[[], None] = lambda: None) -> asyncio.Future[None]:
@@ -264,7 +260,8 @@ class ReplicaLog:
             if self._staged.get(key) is results:
                 del self._staged[key]
         self._retain(record.changes)
-        self._advance(record.advance)
+        for change in record.changes:
+            self._storage.receipts.note(change.delta)
         self._notify(results)
         if then is not None:
             then()
@@ -290,10 +287,8 @@ class ReplicaLog:
         self._raised.pop(writer, None)
         self._raised[writer] = self.revision
 
-    async def join(
-        self, table: Table, seen: VersionVector, within: Callable[[str], bool] = lambda _key: True
-    ) -> None:
-        """Merge the state of another replica, which holds the keys `within`. It takes effect all at once.
+    async def join(self, table: Table, seen: VersionVector) -> None:
+        """Merge the state of another replica. It takes effect all at once.
 
         The merge runs on a snapshot, a slice at a time, while reads and writes continue. Writes pause only at
         the end, when the keys that they have touched are merged again.
@@ -310,12 +305,12 @@ class ReplicaLog:
                 while part := list(itertools.islice(keys, _SLICE)):
                     rows = []
                     for key in part:
-                        if unrelated and ours.get(key) is None and within(key) and (packed := table.get(key)):
+                        if unrelated and ours.get(key) is None and (packed := table.get(key)):
                             joined.set_packed(key, packed)
                             rows.append((key, packed))
                             continue
                         before = after = ours.entries(key)
-                        if within(key) and ours.get(key) != table.get(key):
+                        if ours.get(key) != table.get(key):
                             after = merge(before, our_seen, table.entries(key), seen)
                         if after is not before or key in touched:
                             joined.set(key, after)

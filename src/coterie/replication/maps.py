@@ -24,6 +24,8 @@ from ..errors import (
 )
 from ..runtime.tenancy import Budgets, tenant_of, tenant_prefix
 from ..state.maps import Item, MapChange
+from ..state.transactions import in_transaction
+from .once import Once
 from .roster import IN_CAUSAL_LOG, PARTITIONS, logs_of
 
 if TYPE_CHECKING:
@@ -44,8 +46,10 @@ class MergedMap(Generic[M]):
     Declared with `app.map(name, type, consistency="eventual")`. Keys are non-empty text of up to 1,000 bytes.
     An absent key reads as an empty value. A write returns once it is on the disk of `write` replicas.
 
-    Not promised: a read may be stale, even with quorums it is not linearizable, and code that runs again,
-    such as a retried call, makes its updates again.
+    In a handler, a workflow step, a job, an actor or an `@idempotent` method, a write is recorded in the
+    engine, and is not repeated when the code runs again. In a transaction, it raises `InvalidArgument`.
+
+    Not promised: a read may be stale, and even with quorums it is not linearizable.
     """
 
     def __init__(
@@ -93,16 +97,17 @@ class MergedMap(Generic[M]):
             entries, _ = await access.read(self, stored, read)
         return self.kind.view(entries)
 
-    async def update(self, key: str, fn: Callable[[M], object], *, write: int = 1) -> M:
+    async def update(self, key: str, fn: Callable[[M], object], *, write: int = 1, once: bool = True) -> M:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
 
         `fn` must have no other effect. If it raises, nothing changes. If fewer than `write` replicas confirm
         the change, `Unavailable` has the outcome `unknown`, and the change still spreads. A change of more
-        than 4 MiB raises `TooLarge`.
+        than 4 MiB raises `TooLarge`. `once=False` saves two commits in the engine where code may run again,
+        for a change that does no harm twice.
         """
         access, stored = self._locate(key, "write", write)
         access.operations.authorize("read", self.name, key)  # `fn` sees the value.
-        return self.kind.view(await self._write(access, stored, self._edit(access, fn), write))
+        return self.kind.view(await self._write(access, stored, self._edit(access, fn), write, once=once))
 
     async def put(self, key: str, value: object, *, write: int = 1) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
@@ -122,8 +127,13 @@ class MergedMap(Generic[M]):
     def _edit(self, access: Access, fn: Callable[[M], object]) -> Mutator:
         return lambda entries, dot: self.kind.update(entries, fn, dot, access.now())
 
-    async def _write(self, access: Access, stored: str, mutate: Mutator, quorum: int) -> Entries:
+    async def _write(
+        self, access: Access, stored: str, mutate: Mutator, quorum: int, *, once: bool = True
+    ) -> Entries:
         call, changed = current(), False
+        if in_transaction():
+            self.locate()
+        writer: Access | Once = call.bindings.get(Once, access) if once and call.execution else access
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
@@ -139,7 +149,7 @@ class MergedMap(Generic[M]):
 
         try:
             with access.operations.begin("update", self.name, stored):
-                entries, _ = await access.write(self, stored, noted, quorum)
+                entries, _ = await writer.write(self, stored, noted, quorum)
         except BaseException as error:
             changed = changed and outcome_of(error) is not Outcome.NOT_APPLIED
             raise

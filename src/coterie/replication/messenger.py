@@ -44,6 +44,8 @@ class Counters(msgspec.Struct):
     read_repairs: int = 0
     quorum_failures: int = 0
     hinted_writes: int = 0
+    possible_duplicates: int = 0
+    """Interrupted steps that were repeated although a replica may have stored them."""
     collected: int = 0
     """Writes that removed tombstones or history, or folded a counter."""
     sessions_refused: int = 0

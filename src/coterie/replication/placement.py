@@ -10,6 +10,7 @@ complete copies have it, even on nodes that disagree about the owners. Cassandra
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Placement"]
 
+_MOVE_S = 2.0
 _read = record_decoder(tuple[set[str], set[str]], "the partitions of a replica")
 
 
@@ -38,6 +40,8 @@ class Placement:
     ) -> None:
         self._sync, self._storage, self._roster, self._registry = sync, storage, roster, registry
         self._logs = logs
+        self._saving = asyncio.Lock()
+        self._changed = asyncio.Event()
         claimed, complete = _read(storage.meta.get("partitions") or ENCODER.encode(((), ())))
         self.claimed: set[str] = claimed.intersection(logs)
         self._complete = complete.intersection(logs)
@@ -47,15 +51,47 @@ class Placement:
         """The partitions that this node is taking over or handing off."""
         return [name for name in sorted(self.claimed) if not (self.is_complete(name) and self._owns(name))]
 
+    @property
+    def awaits_release(self) -> bool:
+        """Whether a former owner that answers still claims one of this node's partitions."""
+        holders, owners = self._roster.holders, self._roster.owners
+        return any(len(holders(name)) > len(owners(name)) and self._can_move(name) for name in self.claimed)
+
     def _owns(self, name: str) -> bool:
         return self._roster.me in self._roster.owners(name)
 
-    def claim(self) -> None:
+    def _claim(self) -> None:
         """Claim the partitions that this node owns, and publish its claims if they have changed."""
         self.claimed.update(filter(self._owns, self._logs))
         me = self._roster.records[self._roster.me]
         if me.claims != (claims := claims_of(self.claimed)):
             self._roster.announce(msgspec.structs.replace(me, claims=claims))
+
+    def follow_roster(self) -> None:
+        """React to a change of the roster."""
+        self._claim()
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Hurry after each change of the roster: until a move has ended, quorums need one more node."""
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            await self.move(_MOVE_S)
+
+    async def move(self, timeout_s: float) -> None:
+        """Try to finish the moves between nodes that answer. Rounds of anti-entropy finish slow ones."""
+        pause_s = 0.01
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while any(map(self._can_move, self.moving)):
+                    self._sync.survey()
+                    await asyncio.sleep(pause_s := pause_s * 2)
+                    await self.release()
+
+    def _can_move(self, name: str) -> bool:
+        nodes = self._roster.holders(name) if self._owns(name) else self._roster.owners(name)
+        return bool(nodes) and not any(peer and peer.failures for peer in map(self._sync.peers.get, nodes))
 
     def distrust(self) -> None:
         """Catch up again before the next read, because writers have not been counting this node."""
@@ -85,15 +121,16 @@ class Placement:
 
     async def release(self) -> None:
         """Give up the claims that the owners have taken over, and save all claims."""
-        released = [name for name in self.moving if self._is_taken_over(self._sync.log(name))]
-        self._complete.difference_update(released)
         with suppress(CoterieError):  # A node with a full disk keeps its claims.
-            if self._logs:
-                saved = sorted(self.claimed), sorted(self._complete)
-                await self._storage.put_meta("partitions", ENCODER.encode(saved))
-            # Only now: after a crash, no copy may be complete that writers have stopped counting.
-            self.claimed.difference_update(name for name in released if name not in self._complete)
-            self.claim()
+            async with self._saving:
+                released = [name for name in self.moving if self._is_taken_over(self._sync.log(name))]
+                self._complete.difference_update(released)
+                if self._logs or "partitions" in self._storage.meta:
+                    saved = sorted(self.claimed), sorted(self._complete)
+                    await self._storage.put_meta("partitions", ENCODER.encode(saved))
+                # Only now: after a crash, no copy may be complete that writers have stopped counting.
+                self.claimed.difference_update(name for name in released if name not in self._complete)
+                self._claim()
 
     def _is_taken_over(self, log: ReplicaLog) -> bool:
         views = [self._sync.agreed(each, log.name) for each in self._roster.owners(log.name)]

@@ -17,12 +17,14 @@ from ..forks import keep_from_children, return_to_children
 from ..ports import Entropy
 from .journal import Journal, Record, sync_directory
 from .log import ReplicaLog
+from .receipts import Receipts
 
 __all__ = ["Storage", "family_of", "is_in_use"]
 
 _log = logging.getLogger("coterie.replication")
 
 MAX_HISTORY_BYTES = 64 * 1024 * 1024
+_RECEIPTS = "=receipts"
 _META = "="
 """Records whose name starts with this hold an entry of `meta`."""
 
@@ -55,6 +57,7 @@ class Storage:
         self.logs: dict[str, ReplicaLog] = {}
         self.meta: dict[str, bytes] = {}
         """Small values that belong to this replica alone."""
+        self.receipts: Receipts = Receipts()
         self.bulk: asyncio.Lock = asyncio.Lock()
         """Joins and checkpoints run one at a time."""
         self.journal: Journal = Journal(directory, self._roll_back)
@@ -109,7 +112,9 @@ class Storage:
         work = 0
         try:
             for name, record in self.journal.read():
-                if name.startswith(_META):
+                if name == _RECEIPTS:
+                    self.receipts.load(record)
+                elif name.startswith(_META):
                     self.meta[name.removeprefix(_META)] = record
                 elif family_of(name) in self.families:
                     await self.log(name).replay(self._decrypted(name, record))
@@ -179,6 +184,7 @@ class Storage:
     def capture(self) -> Iterator[Record]:
         """Return records that restore the state of this moment."""
         meta = [(_META + key, value) for key, value in self.meta.items()]
+        meta.append((_RECEIPTS, b"".join(self.receipts)))
         logs = [(name, log.checkpoint()) for name, log in self.logs.items() if log.seen]
         records = (self._encrypted(name, record) for name, records in logs for record in records)
         return itertools.chain(meta, self._undeclared, records)

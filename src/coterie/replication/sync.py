@@ -188,7 +188,7 @@ class Synchronizer:
             peer.retry.set()
             peer.work.set()
         self._messenger.channels.retain(peer.record.address for peer in self.peers.values())
-        self.placement.claim()
+        self.placement.follow_roster()
 
     def survey(self) -> None:
         """Ask all peers for their version vectors."""

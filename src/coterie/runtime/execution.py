@@ -244,6 +244,12 @@ class Step:
         """The transaction over several databases that has done the step, if it was one."""
         return self._record.global_id
 
+    async def sequel(self) -> Step:
+        """Return a second step at the same position, for a change that needs two commits."""
+        key = f"{self._key}+"
+        record, version = (await self._journal.read()).get(key, (None, 0))
+        return Step(self._journal, key, self._record, None if record is None else record.result, version)
+
     async def add_to(self, commit: Commit, result: bytes = b"", global_id: str = "") -> Commit:
         """Return `commit` with the record of the step."""
         record = Record(self._record.name, result, self._record.detail, global_id)

@@ -17,7 +17,7 @@ from ..ports.store import ABSENT, Commit, Entry, Store
 from ..runtime import Step
 from .catalog import Catalog
 from .maps import StrongMap
-from .transactions import Transaction, Transactional, TransactionBinding
+from .transactions import RUNNING, Transaction, Transactional, TransactionBinding
 
 __all__ = ["GroupMember", "NeedsOwnCommit", "TransactionGroup"]
 
@@ -47,6 +47,7 @@ class GroupMember(Transaction):
 
     async def run(self, function: Callable[[Any, Transaction], Awaitable[None]], argument: Any) -> None:
         """Run `function(argument, txn)`. Raises `NeedsOwnCommit`, even if the function catches that."""
+        RUNNING.set(self)
         try:
             await function(argument, self)
         except Exception:

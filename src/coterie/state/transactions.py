@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Set
+from contextvars import ContextVar
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -62,6 +63,7 @@ E_contra = TypeVar("E_contra", contravariant=True)
 
 
 _MOST_SCANNED = 10_000
+RUNNING: ContextVar[Transaction] = ContextVar("coterie_transaction")
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -390,6 +392,11 @@ class Transaction:
         return True
 
 
+def in_transaction() -> bool:
+    """Return whether the running code belongs to the function of a transaction."""
+    return (txn := RUNNING.get(None)) is not None and not txn._ended
+
+
 class Transactional(SelfRecording, Generic[P, R]):
     """An `async def fn(txn, ...)` that runs again until it commits; call it without the transaction.
 
@@ -445,6 +452,7 @@ class Transactional(SelfRecording, Generic[P, R]):
     ) -> R:
         async for _ in Attempts(bound.entropy):
             txn = Transaction(bound.store, bound.coordinator)
+            RUNNING.set(txn)
             try:
                 try:
                     result = await self.function(txn, *args, **kwargs)

@@ -172,20 +172,26 @@ async def test_paging_finds_exactly_the_keys_that_differ(monkeypatch: pytest.Mon
 
 
 async def test_hints_are_counted_and_a_lost_node_is_forgotten() -> None:
-    async with running() as shop:
+    wide = App("shop")
+    likes = wide.map("likes", AddWinsSet[str], consistency="eventual", replicas=2)
+    async with Shop(wide, nodes=3, lease_s=60) as shop:
         a = shop.nodes[0]
         with pytest.raises(Conflict, match="is running"):
             await forget_replica(a.runtime, "shop-2")
         with pytest.raises(NotFound, match="shop-9"):
             await forget_replica(a.runtime, "shop-9")
+        while (sync := block(a).sync) is None or sync.placement.moving:
+            await asyncio.sleep(0.05)
+        await shop.kill(2)
         await shop.kill(1)
         keys = [str(n) for n in range(20)]
-        theirs = sum(block(a).roster.owners(likes.log_name(f"likes/{key}")) == ("shop-2",) for key in keys)
+        theirs = sum("shop-1" not in block(a).roster.owners(likes.log_name(f"likes/{key}")) for key in keys)
         await asyncio.gather(*(likes.put(key, ["ada"]) for key in keys))
         assert 0 < theirs == of(await replication(a.runtime), "likes").hints == metric(a, "hints", "likes")
         assert "shop-2" in await shop.finds("replica_lost")
-        assert "likes have 0 of their 1" in await shop.finds("keys_unavailable")
+        assert "likes have 0 of their 2" in await shop.finds("keys_unavailable")
         await forget_replica(a.runtime, "shop-2")
+        await forget_replica(a.runtime, "shop-3")
         after = await shop.sees(lambda found: of(found, "likes").keys == len(keys))
         assert (after.healthy, of(after, "likes").hints, len(after.nodes)) == (True, 0, 1)
 

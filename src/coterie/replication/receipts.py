@@ -1,0 +1,48 @@
+"""Receipts, by which `Once` recognizes the change of an interrupted step. No I/O.
+
+A receipt travels as the last part of its delta: a path at which nothing is removed and nothing is added.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from ..codec import ENCODER
+from ..crdt import Delta
+from ..ports import Entropy
+
+__all__ = ["Receipts", "new_receipt", "with_receipt"]
+
+MAX_RECEIPTS = 50_000
+_BYTES = 16
+_NO_EFFECT = ENCODER.encode(()) + ENCODER.encode(None)
+
+
+def new_receipt(now_s: float, entropy: Entropy) -> bytes:
+    """Return a unique receipt. Receipts sort by time."""
+    return b"o" + int(now_s * 1000).to_bytes(6) + entropy.secret(_BYTES - 7)
+
+
+def with_receipt(delta: Delta, receipt: bytes) -> Delta:
+    """Return a delta with the same effect that carries `receipt`."""
+    return Delta(delta.dot, (*delta.changes, (receipt, (), None)))
+
+
+class Receipts(deque[bytes]):
+    """The latest receipts that a replica has stored. Only an interrupted step searches them."""
+
+    def __init__(self) -> None:
+        super().__init__(maxlen=MAX_RECEIPTS)
+
+    def note(self, delta: bytes) -> None:
+        """Keep the receipt of an encoded delta, if it has one."""
+        if delta.endswith(_NO_EFFECT) and len(delta) > _BYTES + len(_NO_EFFECT):
+            self.append(delta[-_BYTES - len(_NO_EFFECT) : -len(_NO_EFFECT)])
+
+    def may_have_dropped(self, receipt: bytes) -> bool:
+        """Return whether a receipt is too old to be found."""
+        return len(self) == self.maxlen and receipt < self[len(self) // 2]
+
+    def load(self, joined: bytes) -> None:
+        """Reverse `b"".join(self)`."""
+        self.extend(joined[start : start + _BYTES] for start in range(0, len(joined), _BYTES))

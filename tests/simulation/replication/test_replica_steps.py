@@ -1,0 +1,187 @@
+"""Code that runs again does not repeat its updates, and a transaction cannot make any."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import socket
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from mutation import fails_with_mutant
+from replica_site import Site, simulated, until
+
+from coterie import (
+    Actor,
+    App,
+    Counter,
+    InvalidArgument,
+    Outcome,
+    Transaction,
+    Unavailable,
+    idempotency_key,
+    idempotent,
+    step,
+)
+from coterie.replication import receipts
+from coterie.replication.once import Once
+from coterie.replication.storage import Storage
+
+
+@pytest.mark.parametrize("layout", [{}, {"replicas": 2}, {"consistency": "causal"}], ids=str)
+@simulated
+async def test_retried_code_counts_once(site: Site, layout: dict[str, Any]) -> None:
+    app, runs = App("shop"), collections.Counter[str]()
+    counts = app.map("counts", Counter, **{"consistency": "eventual", **layout})
+    events = app.topic("events", str, partitions=1)
+
+    async def flaky(key: str) -> None:
+        await asyncio.gather(*(counts.update(key, Counter.add) for _ in range(3)))
+        await counts.update(key, lambda count: count.add(100), once=False)
+        runs[key] += 1
+        if runs[key] == 1:
+            raise Unavailable("try again", outcome=Outcome.NOT_APPLIED)
+
+    events.subscribe(group="count")(flaky)
+
+    @app.workflow
+    async def flow() -> None:
+        await step(flaky, "step")
+
+    @app.service
+    class Shop:
+        @idempotent
+        async def count(self) -> None:
+            await flaky("call")
+
+    @app.actor
+    class Till(Actor[int]):
+        async def count(self) -> None:
+            await flaky("message")
+
+    async def use() -> None:
+        await events.publish("event")
+        await flow()
+        for count in (app.client(Shop).count, app.client(Till).for_key("one").count) * 2:
+            with suppress(Unavailable), idempotency_key("same"):
+                await count()
+
+    await site.start("ab", app)
+    await site.on("a", use())
+    await site.agree("ab", dict.fromkeys(["event", "step", "call", "message"], 203), counts)
+
+
+class Interrupted:
+    """A handler whose first attempt never gets to record that its update is done."""
+
+    def __init__(self, site: Site, monkeypatch: pytest.MonkeyPatch, *, stored: bool = True) -> None:
+        self.site, self.app, self.host = site, App("shop"), ""
+        self.counts = self.app.map("counts", Counter, consistency="eventual")
+        self.events = self.app.topic("events", str, partitions=1)
+        record = Once._record
+
+        async def hang(once: Once, step: Any, result: bytes, outcome: Outcome) -> None:
+            if self.host or outcome is Outcome.NOT_APPLIED:
+                await record(once, step, result, outcome)
+            if not self.host and stored == (outcome is Outcome.UNKNOWN):
+                self.host = socket.gethostname()
+                await asyncio.Event().wait()
+
+        @self.events.subscribe(group="count")
+        async def count(key: str) -> None:
+            await self.counts.update(key, Counter.add)
+
+        monkeypatch.setattr(Once, "_record", hang)
+
+    async def begin(self, hosts: str) -> None:
+        await self.site.start(hosts, self.app)
+        await self.site.on("a", self.events.publish("k"))
+        await until(lambda: self.host)
+        await asyncio.sleep(1)
+
+    async def ends_with_one(self, host: str, *, warnings: int = 0) -> None:
+        await asyncio.sleep(12)
+        await self.site.agree(host, {"k": 1}, self.counts)
+        assert self.site.block(host).counters.possible_duplicates == warnings
+
+
+@pytest.mark.parametrize(("stored", "checkpoint"), [(False, False), (True, False), (True, True)])
+@simulated
+async def test_a_node_finds_its_interrupted_update_after_a_power_cut(
+    site: Site, monkeypatch: pytest.MonkeyPatch, stored: bool, checkpoint: bool
+) -> None:
+    run = Interrupted(site, monkeypatch, stored=stored)
+    await run.begin("a")
+    if checkpoint:
+        await site.on("a", site.storage("a").checkpoint())
+    site.world.crash("a")
+    await site.start("a", run.app)
+    await run.ends_with_one("a")
+
+
+@pytest.mark.parametrize("stored", [True, False])
+@simulated
+async def test_the_next_owner_finds_the_update_or_warns(
+    site: Site, monkeypatch: pytest.MonkeyPatch, stored: bool
+) -> None:
+    run = Interrupted(site, monkeypatch, stored=stored)
+    await run.begin("ab")
+    site.world.crash(run.host)
+    await run.ends_with_one("ab".strip(run.host), warnings=not stored)
+
+
+def test_a_replica_knows_which_receipts_it_may_have_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receipts, "MAX_RECEIPTS", 2)
+    kept = receipts.Receipts()
+    kept.append(b"2")
+    assert not kept.may_have_dropped(b"1")
+    kept += b"3", b"4"
+    assert [kept.may_have_dropped(each) for each in (b"2", b"5")] == [True, False]
+
+
+@simulated
+async def test_a_transaction_cannot_update(site: Site) -> None:
+    app, refused = App("shop"), list[str]()
+    counts = app.map("counts", Counter, consistency="eventual")
+    events = app.topic("events", str, partitions=1)
+
+    @events.subscribe(group="count")
+    async def handle(key: str, txn: Transaction) -> None:
+        await counts.get(key)
+        try:
+            await asyncio.gather(counts.update(key, Counter.add))
+        except InvalidArgument:
+            refused.append(key)
+
+    @app.transactional
+    async def count(txn: Transaction) -> None:
+        await counts.put("direct", 1)
+
+    async def use() -> None:
+        with pytest.raises(InvalidArgument, match="cannot be part of a transaction"):
+            await count()
+        await counts.put("afterwards", 1)
+        await events.publish("event")
+
+    await site.start("a", app)
+    await site.on("a", use())
+    await site.agree("a", {"afterwards": 1}, counts)
+    assert refused == ["event"]
+
+
+@pytest.mark.slow("src/coterie/replication")
+@pytest.mark.parametrize(
+    ("function", "old", "new"),
+    [
+        (Once.write, "with_receipt(delta, receipt)", "delta"),
+        (Storage.capture, "join(self.receipts)", "join([])"),
+    ],
+)
+def test_a_repeated_update_is_caught(
+    function: object, old: str, new: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with fails_with_mutant(function, old, new):
+        test_a_node_finds_its_interrupted_update_after_a_power_cut(
+            monkeypatch=monkeypatch, stored=True, checkpoint=True
+        )
