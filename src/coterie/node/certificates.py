@@ -11,6 +11,7 @@ from typing import Any
 
 from ..background import Background, backoff_s
 from ..errors import CoterieError, InvalidConfiguration, PermissionDenied
+from ..membership import MembershipBlock
 from ..ports.store import Batch
 from ..runtime import Runtime, follow
 from ..security.pki.authority import BACKDATE_S, Authority
@@ -44,6 +45,7 @@ class CertificateBlock(TlsBlock):
         self._issues = runtime.node and bool(runtime.config.ca or self._ca.exists())
         self._renew_at = 0.4 + 0.2 * ports.entropy.random()
         """The share of its lifetime after which a certificate is renewed."""
+        self._replicates = runtime.node and "replication" in runtime.app.features
         self._failures: dict[str, str] = {}
 
     async def open(self) -> None:
@@ -53,7 +55,8 @@ class CertificateBlock(TlsBlock):
             self._background.run("coterie-tls-issuer", partial(self._enrollment.serve, self._ca))
         if self._renewable and self._age > 1:
             await self._renew()
-        if self.runtime.node and (reasons := list(self.not_ready())):
+        offline = self.runtime.ports.connected is not None
+        if self.runtime.node and (reasons := list(self._problems(offline=offline))):
             raise InvalidConfiguration(
                 "; ".join((*reasons, *self._failures.values())),
                 hint=f"check the clock, or put a new certificate into {self.credentials.directory}",
@@ -77,6 +80,10 @@ class CertificateBlock(TlsBlock):
             await asyncio.sleep(_POLL_S)
             with self._reported("reloading"):
                 self.credentials.reload()
+            if self._replicates:
+                with self._reported("replication"):
+                    if why := self.credentials.out_of_date(self.credentials.contexts().certificate):
+                        raise PermissionDenied(f"{why}; this node works alone until it has a new one")
             if self._issues:
                 with self._reported("issuing"):
                     ca = Authority.load(self._ca)
@@ -140,8 +147,13 @@ class CertificateBlock(TlsBlock):
             yield f"the newest root expires at {utc(root.not_after)}"
 
     def not_ready(self) -> Iterable[str]:
+        offline = self._replicates and not self.runtime.block(MembershipBlock).membership.joined
+        return self._problems(offline=offline)
+
+    def _problems(self, *, offline: bool) -> Iterator[str]:
+        """A node that is `offline` cannot renew, but its own replicas work. Its peers still refuse it."""
         try:
-            self.credentials.check(self.credentials.contexts().certificate)
+            self.credentials.check(self.credentials.contexts().certificate, dates=not offline)
         except PermissionDenied as error:
             yield error.message
 

@@ -58,7 +58,7 @@ class Access:
     async def _read_all(self, name: str, key: str, quorum: int) -> State:
         """Ask every node, because a write with `write=1` may be a hint on any of them."""
         await self._block.refresh()
-        roster = self._roster
+        roster, problems = self._roster, list[Unavailable]()
         for attempt in range(_ROSTER_ATTEMPTS):
             digest, owners = roster.digest, roster.owners(name)
             if len(owners) < quorum:

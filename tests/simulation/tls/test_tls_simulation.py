@@ -17,6 +17,7 @@ from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
         ("rotation_drops_no_call", 1, Verdict.OK),
         ("rotation_under_faults", 4, Verdict.OK),
         ("every_certificate_expires", 1, Verdict.OK),
+        ("a_replica_outlives_its_certificate", 1, Verdict.OK),
         ("mutant_keeps_old_connections", 1, Verdict.VIOLATED),
         ("mutant_extends_no_connection", 1, Verdict.VIOLATED),
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import socket
 import time
 from collections.abc import AsyncIterator
@@ -12,7 +13,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie import App, CoterieError
+from coterie import App, CoterieError, Counter
+from coterie.context import CURRENT
 from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp.channel import CallingConnection
 from coterie.node import Node, NodeConfig, Ports, connect
@@ -139,6 +141,33 @@ async def rotation_drops_no_call(world: World) -> None:
     await cluster.roll()
     await asyncio.sleep(LIFETIME_S)
     await cluster.finish_roll_and_judge()
+
+
+async def a_replica_outlives_its_certificate(world: World) -> None:
+    """A node that is cut off stays ready, restarts, and later renews and merges by itself."""
+    visits, cluster = app.map("visits", Counter, consistency="eventual"), Cluster(world)
+
+    def on(name: str, work: Any) -> asyncio.Task[Any]:
+        with world.loop.within(world.host(name).running[0].scope):
+            context = contextvars.copy_context()
+            context.run(CURRENT.set, cluster.nodes[name].runtime.call)
+            return asyncio.create_task(work, context=context)
+
+    await cluster.start()
+    world.kill("client")
+    world.partition("c")
+    await asyncio.sleep(LIFETIME_S + 10)
+    assert not cluster.nodes["c"].ready()
+    world.kill("c")
+    world.forget("c")
+    await world.start("c", cluster._node)
+    await asyncio.sleep(20)
+    assert not cluster.nodes["c"].ready()
+    assert "works alone until" in cluster.nodes["c"].runtime.status()["tls"]["warning"]
+    await on("c", visits.put("home", 1))
+    world.heal()
+    await asyncio.sleep(45)
+    assert await on("a", visits.get("home")) == 1
 
 
 async def rotation_under_faults(world: World) -> None:

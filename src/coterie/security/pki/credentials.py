@@ -90,9 +90,9 @@ class NodeCredentials:
         except ValueError as error:
             raise PermissionDenied(f"the peer's certificate cannot be read: {error}") from error
 
-    def check(self, certificate: Certificate, address: str = "") -> None:
+    def check(self, certificate: Certificate, address: str = "", *, dates: bool = True) -> None:
         name = certificate.identity
-        if why := self.out_of_date(certificate):
+        if dates and (why := self.out_of_date(certificate)):
             raise PermissionDenied(why)
         if f"issuer:{certificate.issuer}" in self.denied:
             raise PermissionDenied(f"the issuer {certificate.issuer} was revoked with `coterie ca deny`")
