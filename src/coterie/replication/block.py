@@ -110,9 +110,8 @@ class ReplicationBlock(Block):
         for record in running:
             check_layout(self.maps, record, f"the node {record.name}")
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
-        await Orphans(
-            self.runtime, storage, self.roster
-        ).adopt()  # The first reads must see what was imported.
+        # The first reads must see what was imported.
+        await Orphans(self.runtime, storage, self.roster).adopt()
         if causal:
             self._causal.host(Frontier(self, self.sync))
             await self.registry.update()

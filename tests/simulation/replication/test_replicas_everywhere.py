@@ -316,7 +316,7 @@ async def test_queues_watches_and_loans_are_bounded(site: Site, monkeypatch: pyt
 QUORUMS = test_quorums_overlap_repair_and_fail_with_the_true_outcome
 MUTANTS = {
     "no wait for the quorum": (LocalReplica.write, "quorum > 1", "False", QUORUMS),
-    "no read repair": (Access._read, "if others and", "if False and", QUORUMS),
+    "no read repair": (Access._merge, "if others and", "if False and", QUORUMS),
     "no anti-entropy": (
         Synchronizer._request,
         " and view.seen.dominates(overdue)",
