@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import compress, repeat
+from operator import gt
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -31,7 +33,11 @@ class VersionVector(dict[int, int]):
 
     def dominates(self, other: Mapping[int, int]) -> bool:
         """Return whether every dot of `other` was seen."""
-        return all(map(self.covers, other.items()))
+        return not any(self._behind(other))
+
+    def _behind(self, other: Mapping[int, int]) -> Iterator[bool]:
+        # No loop in Python: after many restarts there are thousands of writers.
+        return map(gt, other.values(), map(self.get, other, repeat(0)))
 
     def next(self, writer: int) -> Dot:
         """Return the first dot of `writer` that was not seen."""
@@ -44,8 +50,7 @@ class VersionVector(dict[int, int]):
 
     def join(self, other: Mapping[int, int]) -> None:
         """Record all dots of `other` as seen."""
-        for dot in other.items():
-            self.add(dot)
+        self.update(list(compress(other.items(), self._behind(other))))
 
     def copy(self) -> VersionVector:
         """Return an independent copy."""

@@ -14,7 +14,7 @@ from .roster import ReplicaState, Roster, read_roster
 from .schema import check_stored
 from .storage import Storage, is_in_use
 
-__all__ = ["IMPORTED", "Orphans", "open_storage", "replicas_directory"]
+__all__ = ["IMPORTED", "Orphans", "has_import", "open_storage", "replicas_directory"]
 
 IMPORTED = "imported+"
 """What the directory of a restored backup starts with. No node has such a name."""
@@ -43,6 +43,11 @@ async def open_storage(runtime: Runtime, families: Mapping[str, EncryptionKeys |
                 raise
         else:
             return storage
+
+
+def has_import(storage: Storage) -> bool:
+    """Return whether a replica has merged a backup."""
+    return any(key.startswith(f"adopted/{IMPORTED}") for key in storage.meta)
 
 
 class Orphans:

@@ -260,8 +260,7 @@ class ReplicaLog:
             if self._staged.get(key) is results:
                 del self._staged[key]
         self._retain(record.changes)
-        for change in record.changes:
-            self._storage.receipts.note(change.delta)
+        self._storage.receipts.note(record.changes)
         self._notify(results)
         if then is not None:
             then()

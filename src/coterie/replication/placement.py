@@ -18,6 +18,7 @@ import msgspec
 
 from ..codec import ENCODER, record_decoder
 from ..errors import CoterieError
+from .directories import has_import
 from .log import ReplicaLog
 from .registry import Registry
 from .roster import Roster, claims_of
@@ -116,7 +117,8 @@ class Placement:
             return True
         # The partition looks new. But a replica that this node has never met may have it.
         revision, earlier = roster.revision, self._registry.earlier
-        roster.merge(earlier or ())
+        if not has_import(self._storage):  # A backup stands in for the replicas that it was taken from.
+            roster.merge(earlier or ())
         return earlier is not None and revision == roster.revision and self._sync.is_current(name)
 
     async def release(self) -> None:

@@ -6,10 +6,12 @@ A receipt travels as the last part of its delta: a path at which nothing is remo
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 
 from ..codec import ENCODER
 from ..crdt import Delta
 from ..ports import Entropy
+from .history import Change
 
 __all__ = ["Receipts", "new_receipt", "with_receipt"]
 
@@ -34,10 +36,11 @@ class Receipts(deque[bytes]):
     def __init__(self) -> None:
         super().__init__(maxlen=MAX_RECEIPTS)
 
-    def note(self, delta: bytes) -> None:
-        """Keep the receipt of an encoded delta, if it has one."""
-        if delta.endswith(_NO_EFFECT) and len(delta) > _BYTES + len(_NO_EFFECT):
-            self.append(delta[-_BYTES - len(_NO_EFFECT) : -len(_NO_EFFECT)])
+    def note(self, changes: Iterable[Change]) -> None:
+        """Keep the receipts of the changes that have one."""
+        for change in changes:
+            if change.delta.endswith(_NO_EFFECT) and len(change.delta) > _BYTES + len(_NO_EFFECT):
+                self.append(change.delta[-_BYTES - len(_NO_EFFECT) : -len(_NO_EFFECT)])
 
     def may_have_dropped(self, receipt: bytes) -> bool:
         """Return whether a receipt is too old to be found."""

@@ -122,7 +122,7 @@ class Peer:
         view = self.views.get(log.name)
         if view is None:
             return bool(log.seen)
-        if view.level_at != log.revision and view.seen.dominates(log.seen):
+        if view.level_at != log.revision and view.seen.dominates(log.raised_since(view.level_at)):
             view.level_at = log.revision
         return view.level_at != log.revision
 
