@@ -189,6 +189,10 @@ CHECKS: Mapping[str, Check] = {
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",
     ),
+    "index_duplicates": Check(
+        "warning", "state", "coterie map indexes TARGET",
+        "They were written while the index was not enforced. `get` fails for their term until you change one.",
+    ),
     "obsolete_index": Check(
         "warning", "state", "coterie map drop-index TARGET {0}",
         "No running node declares it, but it takes space and slows down writes to the map.",

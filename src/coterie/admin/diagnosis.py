@@ -312,6 +312,9 @@ def _indexes(facts: Facts) -> Iterator[Finding]:
         summary = f"The index {each.id} of the map {each.map} is {each.state}"
         if each.state == "obsolete":
             yield finding("obsolete_index", summary, f"{each.map}/{each.id}")
+        elif each.duplicates:
+            summary = f"The unique index {each.id} of the map {each.map} has duplicates"
+            yield finding("index_duplicates", summary, each.map)
         elif each.state != "ready" and facts.members:
             yield finding("index_not_ready", summary, each.map)
 

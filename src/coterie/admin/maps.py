@@ -11,6 +11,7 @@ from ..errors import InvalidArgument
 from ..replication.maps import MergedMap
 from ..runtime import Runtime
 from ..state import StrongMap
+from ..state.counters import StrongCounter
 from .cluster import ask_all
 from .registry import action, find, query
 from .values import Limit, for_tenant, json_of, shown
@@ -132,6 +133,8 @@ async def put_entry(
     tenant: str | None = None,
 ) -> int:
     """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
+    if name in runtime.app.declared(StrongCounter):
+        raise InvalidArgument(f"{name} is a counter, so it cannot be set", hint="`coterie map delete` resets it")
     found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
     try:
         new = codec_for(found.type).decode_json(value)
@@ -152,7 +155,8 @@ async def delete_entry(
 ) -> None:
     """Delete an entry if it exists. With `expect`, raise `Conflict` at any other version."""
     with for_tenant(tenant):
-        if isinstance(found := find_any_map(runtime, name), MergedMap) and expect is None:
+        found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)
+        if not isinstance(found, StrongMap) and expect is None:
             await found.delete(key)
             return
         await find_map(runtime, name).delete(key, expect=expect)

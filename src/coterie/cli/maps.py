@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any
 
 import click
 
-from ..admin.indexes import drop_index, indexes, reindex
+from ..admin.indexes import drop_index, duplicates, indexes, reindex
 from ..admin.maps import delete_entry, find_any_map, maps, put_entry
 from ..admin.values import json_of
 from ..codec import codec_for
@@ -173,9 +174,11 @@ def scan(target: str, name: str, prefix: str, limit: int | None, json_: bool, **
 
     async def read(runtime: Runtime) -> str:
         found, last = find_any_map(runtime, name), ""
-        async with aclosing(found.scan(prefix, limit=limit)) as items:
+        counter = app.declared(StrongCounter).get(name)
+        items = _sums(counter, prefix, limit) if counter else found.scan(prefix, limit=limit)
+        async with aclosing(items):
             async for each in items:
-                last, value = each.key, json_of(codec_for(found.type), each.value)
+                last, value = each.key, json_of(codec_for(int if counter else found.type), each.value)
                 if json_:
                     print_json({"key": each.key, "value": json.loads(value), "version": each.version})
                 else:
@@ -185,6 +188,14 @@ def scan(target: str, name: str, prefix: str, limit: int | None, json_: bool, **
     with_runtime(app, config, read, empty=lambda last: not last)
     if not json_:
         print_table(("key", "value", "version"), rows)
+
+
+async def _sums(counter: StrongCounter, prefix: str, limit: int | None) -> AsyncGenerator[Item[Any], None]:
+    async with aclosing(counter.scan(prefix)) as sums:
+        async for key, total in sums:
+            yield Item(key, total, 0)
+            if limit is not None and not (limit := limit - 1):
+                return
 
 
 @command.command(
@@ -231,11 +242,14 @@ def indexes_(target: str, json_: bool, **options: Any) -> None:
     """List the secondary indexes, and whether they are ready."""
     app, config, _ = load(target, options)
     found = with_runtime(app, config, indexes)
+    shared = with_runtime(app, config, duplicates) if any(each.duplicates for each in found) else {}
     if json_:
-        print_json({"indexes": found})
+        print_json({"indexes": found, "duplicates": shared})
     else:
         rows = [(each.map, each.id, each.state, str(each.pending)) for each in found]
         print_table(("map", "index", "state", "pending"), rows)
+        for path, (first, second) in shared.items():
+            echo(f"{path} is unique, but {first!r} and {second!r} have the same term. Change one of them.")
 
 
 @command.command("reindex", cls=Command, epilog=epilog("coterie map reindex club.py users email"))

@@ -17,6 +17,7 @@ from ..errors import InvalidConfiguration
 from ..ports.store import Batch, Entry, version_of
 from ..runtime.reading import follow
 from .catalog import Catalog
+from .deadlines import deadline_of
 
 if TYPE_CHECKING:
     from .maps import StrongMap
@@ -99,6 +100,9 @@ class _Contents:
 
     async def _load(self, stored: str, slot: _Slot) -> Entry | None:
         entry = await self._cache.mapping.unexpired(await self._catalog.store.get(stored))
+        if deadline_of(entry):
+            expires_at = self._time() + await self._catalog.expiry(self._cache.mapping).remaining_s(entry)
+            slot.valid_until = min(slot.valid_until, expires_at)
         if self._slots.get(stored) is slot:
             slot.loaded, slot.entry, slot.size = True, entry, len(stored) + (len(entry.value) if entry else 0)
             self._bytes += slot.size

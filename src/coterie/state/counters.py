@@ -7,7 +7,7 @@ and then a writer or a reader compacts them: one commit replaces many deltas by 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Literal
@@ -16,6 +16,7 @@ from ..context import current
 from ..errors import Conflict, InvalidArgument, Overloaded
 from ..ports.store import Check, Commit, Entry, Put, Store
 from ..runtime import Attempts, current_step
+from ..runtime.reading import pages
 from .catalog import Catalog
 from .fencing import Fencing
 from .maps import MapBinding, StrongMap
@@ -29,6 +30,11 @@ _PAGE = 1000
 _COMPACT_EVERY = 32
 _BATCH = 56
 """Each delta takes a check and a deletion. This leaves room in a commit for a step and a fence."""
+
+
+def _escaped(key: str) -> str:
+    head, slash, tail = key.partition("/")  # The head stays as it is: a split routes by it.
+    return head + slash + tail.replace("%", "%25").replace("#", "%23")
 
 
 class StrongCounter:
@@ -58,11 +64,23 @@ class StrongCounter:
 
     async def get(self, key: str) -> int:
         """Return the sum of all additions, including every one that was acknowledged before this call."""
-        binding, prefix = self._locate(key, "read")
+        return await self._total(*self._locate(key, "read"))
+
+    async def _total(self, binding: MapBinding, prefix: str) -> int:
         deltas = await self._snapshot(binding, prefix, _PAGE)
         if len(deltas) > _COMPACT_EVERY:
             await self._compact_once(binding.store, prefix)
         return self._sum(deltas)
+
+    async def scan(self, prefix: str = "") -> AsyncGenerator[tuple[str, int], None]:
+        """Iterate over the keys that start with `prefix` and their sums. Like `get` for each key."""
+        (binding, _), last = self._deltas.locate_prefix(prefix), ""
+        async for page in pages(binding.store, binding.prefix + _escaped(prefix)):
+            for delta in page:
+                head, slash, tail = delta.key[len(binding.prefix) :].rpartition("/#/")[0].partition("/")
+                key = head + slash + tail.replace("%23", "#").replace("%25", "%")
+                if key and key != last and key.startswith(prefix):
+                    yield (last := key), await self._total(binding, f"{binding.prefix}{_escaped(key)}/#/")
 
     async def delete(self, key: str, *, fence: Fencing | None = None) -> None:
         """Reset a counter to 0 and free its space. Concurrent additions may count as later ones."""
@@ -76,8 +94,7 @@ class StrongCounter:
 
     def _locate(self, key: str, action: Literal["read", "write"]) -> tuple[MapBinding, str]:
         binding, _ = self._deltas.locate(key, action)
-        head, slash, tail = key.partition("/")  # The head stays as it is: a split routes by it.
-        return binding, f"{binding.prefix}{head}{slash}{tail.replace('%', '%25').replace('#', '%23')}/#/"
+        return binding, f"{binding.prefix}{_escaped(key)}/#/"
 
     def _stage(self, txn: Transaction, key: str, amount: int) -> None:
         if type(amount) is not int or amount.bit_length() > 128:

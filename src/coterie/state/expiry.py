@@ -2,15 +2,21 @@
 
 Expiry is an ordinary deletion that checks the entry's version. A reader that finds an expired entry deletes
 it before it answers, so the map stays linearizable whatever the clocks say. A sweeper deletes the entries
-that nobody reads. It finds them through timers: keys that sort by deadline, committed with their entries.
+that nobody reads. It finds them through timers: keys that sort by time, committed with their entries.
+
+The timers form a timing wheel of two levels (Varghese and Lauck, 1987). A writer sets a coarse timer for a
+window around the deadline. So renewing an entry mostly overwrites the same timer, and needs no read. When
+the window opens, the sweeper replaces that timer by an exact one, or drops it if the deadline has moved.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import zlib
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING, Any
 
@@ -18,9 +24,10 @@ from ..errors import Conflict, CoterieError
 from ..membership import Member
 from ..ports.store import Commit, Entry, Put
 from ..runtime import Attempts, ask
-from .deadlines import deadline_of
+from .deadlines import deadline_of, with_deadline
 from .fencing import unapplied
 from .maintenance import concurrently, in_batches, maintain, read_many
+from .terms import pointer, target
 from .transactions import Transaction, Write
 
 if TYPE_CHECKING:
@@ -36,7 +43,10 @@ _RETRY_S = 5.0
 _POLL_S = 1.0
 _IDLE_POLLS = 60
 _PAGE = 1000
-_BATCH = 40
+_BATCH = 30
+"""Each timer takes up to four keys of a commit."""
+_PHASES = 8
+"""The windows of different keys are staggered, so that they do not all open at once."""
 
 
 class ClusterClock:
@@ -100,34 +110,39 @@ class Expiry:
         self._clock = catalog.part(ClusterClock)
         self._polls_left = 0
 
-    async def deadline_after(self, ttl_s: float) -> int:
-        """Return the deadline for an entry that is written now."""
+    async def with_timer(self, stored: str, value: bytes, ttl_s: float) -> tuple[Put, Put]:
+        """Return the writes of an entry that expires in `ttl_s` seconds, and of its timer."""
         self.start_sweeping()
-        return max(1, math.ceil(((await self._clock.now())[1] + ttl_s) * 1000))
+        deadline = max(1, math.ceil(((await self._clock.now())[1] + ttl_s) * 1000))
+        width = 1 << int(ttl_s * 250).bit_length()  # Between a quarter and half of the time to live.
+        phase = zlib.crc32(stored.encode(errors="replace")) % _PHASES * width // _PHASES
+        start = max(0, deadline - (deadline + phase) % width)
+        return Put(stored, with_deadline(value, deadline)), self._timer(stored, start, width)
 
     async def _now_ms(self) -> float:
         return (await self._clock.now())[0] * 1000
 
-    def timer(self, stored: str, deadline_ms: int) -> str:
-        """Return the key of an entry's timer."""
-        return f"{self._timers}{deadline_ms:015}|{stored.removeprefix(self._entries)}"
+    def _timer(self, stored: str, start_ms: int, width_ms: int) -> Put:
+        return pointer(f"{self._timers}{start_ms:015}+{width_ms}", stored.removeprefix(self._entries))
 
-    def _parse(self, timer: Entry) -> tuple[str, int]:
-        deadline, _, key = timer.key.removeprefix(self._timers).partition("|")
-        return self._entries + key, int(deadline)
+    def _window(self, timer: Entry) -> range:
+        """Return the deadlines that a timer stands for."""
+        start, width = map(int, timer.key.removeprefix(self._timers).partition("|")[0].split("+"))
+        return range(start, start + width)
 
-    async def is_due(self, entry: Entry | None) -> bool:
-        """Return whether an entry has expired."""
-        return 0 < deadline_of(entry) <= await self._now_ms()
+    async def remaining_s(self, entry: Entry | None) -> float:
+        """Return how long an entry has left to live. It has expired if that is 0 or less."""
+        deadline = deadline_of(entry)
+        return (deadline - await self._now_ms()) / 1000 if deadline else math.inf
 
     async def unexpired(self, entry: Entry | None) -> Entry | None:
         """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
         self.start_sweeping()
         async for _ in Attempts(self._catalog.runtime.ports.entropy):
-            if entry is None or not await self.is_due(entry):
+            if entry is None or await self.remaining_s(entry) > 0:
                 return entry
             try:
-                await unapplied(self._delete([entry], []))
+                await unapplied(self._delete([entry]))
             except Conflict:
                 entry = await unapplied(self._store.get(entry.key))
             else:
@@ -142,15 +157,16 @@ class Expiry:
         left = dict(zip((each.key for each in due), await concurrently(self.unexpired, due), strict=True))
         return [found for each in entries if (found := left.get(each.key, each)) is not None]
 
-    async def _delete(self, entries: list[Entry], timers: list[Entry]) -> None:
-        """Delete entries with their timers and index records, and obsolete `timers`, if none has changed."""
+    async def _delete(
+        self, entries: Sequence[Entry], timers: Sequence[Entry] = (), exact: Sequence[Put] = ()
+    ) -> None:
+        """Delete entries with their index records, and replace `timers` by `exact`, if none has changed."""
         txn = Transaction(self._store)
         txn._reads.update((each.key, each) for each in (*entries, *timers))
         txn._deletes.update(txn._reads)
         txn._maintained.update((entry.key, Write(self._mapping)) for entry in entries)
-        await self._catalog.load()
-        await maintain(txn, self._catalog)
-        puts = tuple(Put(key, value) for key, value in txn._puts.items())
+        await maintain(txn)
+        puts = tuple(dict.fromkeys(exact))
         await self._store.commit(Commit(puts, tuple(sorted(txn._deletes)), txn._checks()))
         self._catalog.counts[self._mapping.name, "expired"] += len(entries)
 
@@ -169,25 +185,32 @@ class Expiry:
             first = (await self._store.scan(self._timers, limit=1)).entries
             # Some engines list every key for a scan. Do not keep them busy.
             pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))
-            if first and self._parse(first[0])[1] <= await self._now_ms() and self._clock.agreed:
-                with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
-                    while await self._sweep_page():
-                        pass
+            if first and self._window(first[0]).start <= await self._now_ms() and self._clock.agreed:
+                while await self._sweep_page():
+                    pass
             self._polls_left = _IDLE_POLLS if first else self._polls_left - 1
 
     async def _sweep_page(self) -> bool:
         """Handle the earliest timers; return whether more may be due."""
         page, now = await self._store.scan(self._timers, limit=_PAGE), await self._now_ms()
-        due = [timer for timer in page.entries if self._parse(timer)[1] <= now]
-        await in_batches(self._mapping, ((self._parse(each)[0], each) for each in due), _BATCH, self._fire)
-        return page.more and len(due) == len(page.entries)
+        due = [(self._entries + target(t), t) for t in page.entries if self._window(t).start <= now]
 
-    async def _fire(self, timers: Sequence[Entry]) -> None:
-        expired, obsolete = list[Entry](), list[Entry]()
-        entries = await read_many(self._store, [self._parse(timer)[0] for timer in timers])
-        for timer, entry in zip(timers, entries, strict=True):
-            if entry is not None and deadline_of(entry) == self._parse(timer)[1]:
-                expired.append(entry)
-            else:
-                obsolete.append(timer)
-        await self._delete(expired, obsolete)
+        async def fire(at: int) -> bool:
+            with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
+                await in_batches(self._mapping, due[at : at + 4 * _BATCH], _BATCH, partial(self._fire, now))
+                return True
+            return False
+
+        fired = await concurrently(fire, range(0, len(due), 4 * _BATCH))
+        return 2 * sum(fired) > len(fired) and page.more and len(due) == len(page.entries)
+
+    async def _fire(self, now_ms: float, timers: Sequence[Entry]) -> None:
+        expired, exact = dict[str, Entry](), list[Put]()
+        keys = [self._entries + target(timer) for timer in timers]
+        for timer, entry in zip(timers, await read_many(self._store, keys, self._store.get), strict=True):
+            if entry is not None and (deadline := deadline_of(entry)) and deadline in self._window(timer):
+                if deadline <= now_ms:
+                    expired[entry.key] = entry
+                else:
+                    exact.append(self._timer(entry.key, deadline, 1))
+        await self._delete(list(expired.values()), timers, exact)

@@ -11,11 +11,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from ..context import current
 from ..errors import Conflict
 from ..ports.store import ABSENT, Commit, Entry, Store
 from ..runtime import Step
-from .catalog import Catalog
 from .maps import StrongMap
 from .transactions import RUNNING, Transaction, Transactional, TransactionBinding
 
@@ -78,7 +76,7 @@ class GroupMember(Transaction):
         return entries.setdefault(stored, await super()._read(stored))
 
     async def _unexpired(self, mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
-        if await current().bindings[Catalog].expiry(mapping).is_due(entry):
+        if await mapping._catalog().expiry(mapping).remaining_s(entry) <= 0:
             self._group.forget()
             self._leave_group()  # The entry may be one that the group has not committed yet.
         return entry

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from ..context import current
-from ..errors import InvalidArgument, InvalidConfiguration, Unsupported
+from ..errors import CorruptData, InvalidArgument, InvalidConfiguration, Unsupported
 from ..runtime.declarations import checked_name
 from . import terms
 from .catalog import Catalog
@@ -68,9 +67,21 @@ class Index(Generic[K, V]):
         return f"the index {self.name!r} of the map {self.mapping.name!r}"
 
     async def get(self, term: K) -> Item[V] | None:
-        """Return the entry that has `term`, or None. If several have it, return the first by key."""
-        async with aclosing(self.find(term, limit=1)) as items:
-            return await anext(items, None)
+        """Return the entry that has `term`, or None. If several have it, return the first by key.
+
+        A unique index raises `CorruptData` instead. It can have duplicates from before it was enforced.
+        """
+        found = [item async for item in self.find(term, limit=2 if self.unique else 1)]
+        if len(found) < 2:
+            return found[0] if found else None
+        first, second = found
+        for item, other in ((first, second), (second, first)):
+            if (now := await self.mapping.get_item(item.key)) is None or now.version != item.version:
+                return other  # The term may have moved during the lookup.
+        raise CorruptData(
+            f"{first.key!r} and {second.key!r} have the same term in {self!r}, which is unique",
+            hint="change or delete one of them; find(term) returns all",
+        )
 
     def find(self, term: K, *, limit: int | None = None) -> AsyncGenerator[Item[V], None]:
         """Iterate over the entries that have `term`, in the order of their keys."""
@@ -95,7 +106,7 @@ class Index(Generic[K, V]):
 
     async def wait_ready(self, timeout_s: float = 60.0) -> None:
         """Return when the backfill is complete. Raises `Unavailable` after `timeout_s`."""
-        await self.records(current().bindings[Catalog]).wait(lambda state: state.ready, timeout_s)
+        await self.records(current().bindings[Catalog]).wait_ready(timeout_s)
 
     async def _lookup(self, low: str, high: str | None, limit: int | None) -> AsyncGenerator[Item[V], None]:
         """Yield the entries with the term `low`, or with one from `low` up to `high`."""
@@ -109,8 +120,7 @@ class Index(Generic[K, V]):
 
         if limit == 0:
             return
-        state, _ = await asyncio.gather(records.state(), records.catch_up(scope))
-        if not state.ready:
+        if not await records.prepare_lookup(scope):
             found = records.scan_map(scope, matches)
         elif high is None:
             first = f"{await records.token(scope, low)}/"

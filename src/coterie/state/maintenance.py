@@ -8,16 +8,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..errors import TooLarge
 from ..ports.guarantees import Scope
-from ..ports.store import Entry, Store
+from ..ports.store import Store
 from .deadlines import deadline_of, with_deadline
 from .fencing import unapplied
 
 if TYPE_CHECKING:
-    from .catalog import Catalog
     from .maps import StrongMap
     from .transactions import Transaction
 
-__all__ = ["concurrently", "in_batches", "maintain", "read_many"]
+__all__ = ["concurrently", "in_batches", "maintain", "read_checked", "read_many"]
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -25,34 +24,31 @@ V = TypeVar("V")
 _READS_AT_ONCE = 128
 
 
-async def maintain(txn: Transaction, catalog: Catalog) -> None:
+async def maintain(txn: Transaction) -> None:
     """Add the deadlines, timers and index records of a transaction's writes to it."""
-    needed = [key for key, each in txn._maintained.items() if each.mapping.indexes or each.ttl_s]
-    unread = [key for key in needed if key not in txn._reads]
-    formers = txn._reads | dict(zip(unread, await read_many(txn._store, unread, txn._read), strict=True))
+    indexed: dict[StrongMap[Any], list[str]] = {}
     for stored, (mapping, ttl_s, keep_ttl) in txn._maintained.items():
-        former, key = formers.get(stored), stored.split("/", 3)[3]
-        before = deadline_of(former)
-        if before or ttl_s:
-            expiry = catalog.expiry(mapping)
-            after = await expiry.deadline_after(ttl_s) if ttl_s else before if keep_ttl else 0
-            if before and before != after:
-                txn._deletes.add(expiry.timer(stored, before))
-            if after:
-                txn._puts[stored] = with_deadline(txn._puts[stored], after)
-                txn._puts[expiry.timer(stored, after)] = b""
+        if ttl_s:
+            for put in await mapping._catalog().expiry(mapping).with_timer(stored, txn._puts[stored], ttl_s):
+                txn._puts[put.key] = put.value
+        elif keep_ttl:
+            txn._puts[stored] = with_deadline(txn._puts[stored], deadline_of(txn._reads[stored]))
+        if mapping.indexes:
+            indexed.setdefault(mapping, []).append(stored)
+    for mapping, keys in indexed.items():
+        await read_checked(txn, keys)
         for index in mapping.indexes.values():
-            txn._reads[stored] = former
-            await index.records(catalog).update(txn, stored, former)
-        for id_ in catalog.undeclared.get(mapping.name, ()):
-            txn._puts[f"{catalog.derived(mapping.name)}{id_}/pending/|{key}"] = b""
+            await index.records(mapping._catalog()).update(txn, keys)
 
 
-async def read_many(
-    store: Store, keys: Sequence[str], read: Callable[[str], Awaitable[Entry | None]] | None = None
-) -> list[Entry | None]:
-    """Read keys with `read`, by default `store.get`. A server answers concurrent reads in one request."""
-    read = read or store.get
+async def read_checked(txn: Transaction, keys: Iterable[str]) -> None:
+    """Add keys to what `txn` has read, so that its commit checks them."""
+    unread = [key for key in keys if key not in txn._reads]
+    txn._reads.update(zip(unread, await read_many(txn._store, unread, txn._read), strict=True))
+
+
+async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitable[T]]) -> list[T]:
+    """Return `read(key)` for each key. A server answers concurrent reads in one request."""
     if len(keys) > 1 and store.guarantees.scope is Scope.NETWORK:
         return await concurrently(read, keys)
     return [await unapplied(read(key)) for key in keys]  # A task would cost more than the read.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import AsyncGenerator, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
@@ -12,14 +12,14 @@ import msgspec
 from ..codec import UNENCODABLE, type_name
 from ..codec.encryption import EncryptionKeys
 from ..context import CURRENT, current, note_failure
-from ..errors import Conflict, Fenced, InvalidArgument, NotRunning
+from ..errors import AlreadyExists, Conflict, Fenced, InvalidArgument, NotRunning
 from ..ports.entropy import Entropy
 from ..ports.guarantees import Consistency, Durability
 from ..ports.store import ABSENT, Batch, Change, Check, Commit, Entry, Put, Store, version_of
 from ..runtime import Attempts, Operations, current_step
 from ..runtime.tenancy import tenant_prefix
 from .catalog import Catalog
-from .deadlines import MARKER, deadline_of
+from .deadlines import MARKER, check_ttl, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, commit_step
 from .values import Item, MapValues
 
@@ -55,8 +55,10 @@ class MapBinding(msgspec.Struct, frozen=True, kw_only=True):
     operations: Operations = msgspec.field(default_factory=Operations)
     shard_key: Callable[[str, bool], str] | None = None
     """Of a split map: returns the shard key of a key in the store, or with true, of a prefix."""
-    indexed: Set[object] = frozenset()
-    """`Catalog.indexed`."""
+    indexed: bool = False
+    """Whether writes have to maintain indexes. An edge node leaves that to the centre."""
+    expiring: Container[object] = ()
+    """The maps in which this process has come across a time to live."""
 
 
 class StrongMap(MapValues[V]):
@@ -119,7 +121,9 @@ class StrongMap(MapValues[V]):
     async def get_item(self, key: str) -> Item[V] | None:
         """Return the value of `key` with its version, or None when it is absent."""
         binding, stored = self.locate(key)
-        entry = await self.unexpired(await binding.store.get(stored))
+        entry = await binding.store.get(stored)
+        if entry is not None and entry.value and entry.value[0] == MARKER:
+            entry = await self.unexpired(entry)
         return None if entry is None else Item(key, self.decode(entry), entry.version)
 
     async def put(
@@ -145,11 +149,9 @@ class StrongMap(MapValues[V]):
         # A put is so quick that each function call shows. So what most of them do not need is left out here.
         binding = self._binding()
         stored = binding.prefix + key if type(key) is str and key else self.locate(key)[1]
-        if (
-            ttl_s is not None
-            or (expect is None and stored in self._unknown.places)  # As `has_unknown_fields`.
-            or (self in binding.indexed and await self._is_indexed())
-        ):
+        if binding.indexed or (
+            stored in self._unknown.places if expect is None else ttl_s or self in binding.expiring
+        ):  # These writes have to read the entry first.
             from .writes import write
 
             change = methodcaller("put", self, key, value, ttl_s=ttl_s)
@@ -165,13 +167,16 @@ class StrongMap(MapValues[V]):
             former = await binding.store.get(stored)
             if former is not None and former.version == expect:  # Otherwise the commit fails.
                 written = self._unknown.keep(self.opened(former), written)
-        puts = (Put(stored, self._guard(stored, written) if self._guarded else written),)
+        puts: tuple[Put, ...] = (Put(stored, self._guard(stored, written) if self._guarded else written),)
+        if ttl_s is not None:
+            check_ttl(ttl_s)
+            puts = await self._catalog().expiry(self).with_timer(stored, puts[0].value, ttl_s)
         commit = Commit(puts) if expect is None else Commit(puts, (), (Check(stored, expect),))
         try:
             if fence is not None or CURRENT.get().execution is not None:
                 return await commit_step(binding.store, commit, fence, f"put {self.name}/{key}")
             version = await binding.store.commit(commit)
-        except Fenced:
+        except (Fenced, AlreadyExists):
             raise
         except Conflict as error:
             raise self._conflict(error, key, expect or 0) from error
@@ -201,7 +206,7 @@ class StrongMap(MapValues[V]):
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
         """Remove the entry of `key`, if there is one. With `expect` and `fence`, as `put`."""
         binding, stored = self.locate(key, "write")
-        if self in binding.indexed and await self._is_indexed():
+        if binding.indexed or (expect is not None and self in binding.expiring):
             from .writes import write
 
             await write(self, "delete", key, methodcaller("delete", self, key), expect=expect, fence=fence)
@@ -209,7 +214,7 @@ class StrongMap(MapValues[V]):
         commit = Commit((), (stored,), () if expect is None else (Check(stored, expect),))
         try:
             await commit_step(binding.store, commit, fence, f"delete {self.name}/{key}")
-        except Fenced:
+        except (Fenced, AlreadyExists):
             raise
         except Conflict as error:
             raise self._conflict(error, key, expect or 0) from error
@@ -248,7 +253,7 @@ class StrongMap(MapValues[V]):
         other effect. Raises `Conflict` when it loses every race of many, `Fenced` as `put` does, and
         whatever `fn` raises. `ttl_s` sets a new time to live. Without it, the entry keeps its deadline.
         """
-        _, stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
+        binding, stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
         step = await current_step(f"update {self.name}/{key}")
         if step is not None and step.result is not None:
             return self.decode(Entry(stored, step.result, step.version))
@@ -256,8 +261,9 @@ class StrongMap(MapValues[V]):
         def change(entry: Entry | None) -> V:
             return fn(default if entry is None else self.decode(entry))
 
-        binding, _ = self.locate(key, "write")
-        plain = ttl_s is None and not (self in binding.indexed and await self._is_indexed())
+        if binding.operations.has_rules:
+            binding.operations.authorize("write", self.name, key)
+        plain = ttl_s is None and not binding.indexed
         if step is not None:
             fence = all_of((fence, step.owner))
         async for _ in Attempts(binding.entropy):
@@ -272,7 +278,7 @@ class StrongMap(MapValues[V]):
                 commit = await step.add_to(commit, put.value)
             try:
                 await commit_fenced(binding.store, commit, fence)
-            except Fenced:
+            except (Fenced, AlreadyExists):
                 raise
             except Conflict:
                 continue
@@ -369,11 +375,6 @@ class StrongMap(MapValues[V]):
         catalog: Catalog = current().bindings[Catalog]
         return catalog
 
-    async def _is_indexed(self) -> bool:
-        catalog = self._catalog()
-        await catalog.load()
-        return self in catalog.indexed
-
     def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:
         """Yield a change of the Store as one of the map, unless its value cannot be read."""
         if change.value is None:
@@ -384,8 +385,9 @@ class StrongMap(MapValues[V]):
 
     def _binding(self) -> MapBinding:
         try:
-            binding: MapBinding = current().bindings[self]
-        except KeyError:
+            binding: MapBinding = CURRENT.get().bindings[self]
+        except LookupError:
+            current()  # Raises if no node runs here.
             raise NotRunning(
                 f"the map {self.name!r} is not declared by the app that runs here",
                 hint="declare it with app.map(...) before the node starts, and use the same app",

@@ -43,6 +43,7 @@ from ..runtime import (
 )
 from .deadlines import check_ttl, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, unapplied
+from .maintenance import maintain
 from .split import apart
 from .two_phase import Coordinator, Database, Decision
 from .values import Item
@@ -225,7 +226,7 @@ class Transaction:
         if stored not in self._deletes and mapping.has_unknown_fields(stored):
             self._unread[stored] = mapping, value
         self._deletes.discard(stored)
-        if ttl_s or mapping in binding.indexed or stored in self._maintained:
+        if ttl_s or binding.indexed or stored in self._maintained:
             self._maintained[stored] = Write(mapping, ttl_s)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
@@ -235,7 +236,7 @@ class Transaction:
         self._puts.pop(stored, None)
         self._unread.pop(stored, None)
         self._deletes.add(stored)
-        if mapping in binding.indexed or stored in self._maintained:
+        if binding.indexed or stored in self._maintained:
             self._maintained[stored] = Write(mapping)
 
     def add(self, counter: StrongCounter, key: str, amount: int = 1) -> None:
@@ -329,18 +330,10 @@ class Transaction:
         for chore in self._chores:
             await chore()
         if self._maintained:
-            catalog = next(iter(self._maintained.values())).mapping._catalog()
-            await catalog.load()
-            if any(
-                each.ttl_s or each.keep_ttl or each.mapping in catalog.indexed
-                for each in self._maintained.values()
-            ):
-                from .maintenance import maintain
-
-                await maintain(self, catalog)
+            await maintain(self)
 
     def _checks(self) -> tuple[Check, ...]:
-        return tuple(Check(key, version) for key, version in self.reads.items())
+        return tuple(map(Check, self._reads, map(version_of, self._reads.values())))
 
     async def _commit(self, name: str, step: Step | None, result: bytes) -> None:
         """Commit, and within an execution record the `result` of the function with it."""
@@ -353,17 +346,18 @@ class Transaction:
 
     async def _write(self, step: Step | None, result: bytes, decision: Decision | None) -> int:
         """Commit to the Store, which decides what becomes of the other databases; return the revision."""
-        puts, checks = tuple(Put(key, value) for key, value in self._puts.items()), self._checks()
+        puts, checks = tuple(map(Put, self._puts, self._puts.values())), self._checks()
         if decision is not None:
             puts, checks = (*puts, decision.put), (*checks, decision.check)
-        puts = (*puts, *(put for put, _ in self._events))
+        if self._events:
+            puts = (*puts, *(put for put, _ in self._events))
         if not puts and not self._deletes and not self._fences and len(self._reads) < 2 and step is None:
             return 0  # A single linearizable read needs no check: it was true when it was made.
         commit = Commit(puts, tuple(sorted(self._deletes)), checks, ranges=tuple(self._ranges))
         if step is not None:
             commit = await step.add_to(commit, result, "" if decision is None else decision.id)
             self._fences.append(step.owner)
-        committing = commit_fenced(self._store, commit, all_of(self._fences))
+        committing = commit_fenced(self._store, commit, all_of(self._fences) if self._fences else None)
         return await (committing if commit.puts or commit.deletes else unapplied(committing))
 
     async def _close(self) -> None:

@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from ..codec import UNENCODABLE, Codec, UnknownFields, codec_for
+from ..codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
 from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
 from ..context import current
 from ..errors import CorruptData, InvalidArgument
@@ -107,8 +107,8 @@ class MapValues(Generic[V]):
         """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
         written = entry.value if self.encrypt is None else self.opened(entry)
         try:
-            value = self.codec.decode(written)
-        except InvalidArgument as error:
+            value = self.codec.read(written)
+        except UNREADABLE as error:
             if self.encrypt is None and deadline_of(entry):  # Only here, so that plain values pay nothing.
                 return self.decode(Entry(entry.key, self.opened(entry), entry.version))
             if written.startswith(ENCRYPTED):
@@ -116,7 +116,8 @@ class MapValues(Generic[V]):
                     f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
                 ) from None
             raise CorruptData(
-                f"the entry {entry.key!r} of the map {self.name!r} is {error.message}",
+                f"the entry {entry.key!r} of the map {self.name!r} is "
+                f"not a valid {type_name(self.type)}: {error}",
                 hint="was the map's type changed? give new fields defaults, or use a new map name",
             ) from error
         if self._has_objects:

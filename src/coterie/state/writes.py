@@ -1,7 +1,6 @@
 """Operations on strong maps that involve several keys: batches, and entries with timers or index records.
 
-Each write is a small transaction. `maintain` adds the timers and index records to any transaction, so
-there is only one place that derives them.
+Each write is a small transaction, to which `maintain` adds the timers and index records.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ async def update(
 
 async def get_many(mapping: StrongMap[V], keys: Iterable[str], *, atomic: bool) -> dict[str, V]:
     """Implement `StrongMap.get_many`."""
-    if isinstance(keys, str | bytes):
+    if isinstance(keys, str | bytes) or not hasattr(keys, "__iter__"):
         raise InvalidArgument(f"get_many takes a list of keys, not {keys!r:.60}", hint="use get for one key")
     located = {mapping.locate(key)[1]: key for key in keys}
     stored, entries = list(located), list[Entry | None]()
@@ -112,7 +111,8 @@ async def get_many(mapping: StrongMap[V], keys: Iterable[str], *, atomic: bool) 
     if atomic:
         await _in_one_commit(transact(mapping, None, None, body))
     else:
-        found = await read_many(mapping._binding().store, stored)
+        store = mapping._binding().store
+        found = await read_many(store, stored, store.get)
         entries += await mapping.all_unexpired([each for each in found if each is not None])
     return {located[each.key]: mapping.decode(each) for each in entries if each is not None}
 
@@ -132,7 +132,7 @@ async def put_many(
             for key in keys:
                 txn.put(mapping, key, items[key], ttl_s=ttl_s)
 
-        await transact(mapping, await current_step(f"put_many {mapping.name}/{min(keys)}"), fence, body)
+        await transact(mapping, await current_step(f"put_many {mapping.name}/{min(map(str, keys))}"), fence, body)
         written += len(keys)
 
     if atomic and items:

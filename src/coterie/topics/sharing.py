@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import NoReturn
 
 from ..background import backoff_s
-from ..errors import Conflict
+from ..errors import AlreadyExists, Conflict
 from ..ports.log import Stored
 from ..runtime import Operation, Runtime
 from ..state import GroupMember, NeedsOwnCommit, Transactional, TransactionGroup
@@ -182,8 +182,8 @@ class SharedCommits:
                 for _ in range(lane.staged):
                     progress.done(lane)
                 lane.alone = alone
-            elif not isinstance(error, (Conflict, *OUTAGES)):  # Find out whose writes the Store refuses.
-                lane.alone = lane.staged
+            elif isinstance(error, AlreadyExists) or not isinstance(error, (Conflict, *OUTAGES)):
+                lane.alone = lane.staged  # Find out whose writes the Store refuses.
             lane.staged = 0
             if not lane.busy:
                 progress.release(lane)

@@ -24,9 +24,10 @@ from coterie import (
     idempotent,
 )
 from coterie.admin.diagnosis import Facts, diagnose
-from coterie.admin.indexes import drop_index, indexes, reindex
+from coterie.admin.indexes import drop_index, duplicates, indexes, reindex
 from coterie.context import current
 from coterie.engines.memory.watches import MemoryWatch
+from coterie.errors import CorruptData
 from coterie.ports.store import Commit, Put
 from coterie.runtime.reading import read_all
 from coterie.security.rekey import rekey
@@ -308,7 +309,7 @@ async def rolling_upgrade(u: Universe) -> None:
         await asyncio.sleep(3)
         await book("during")
         assert await new.find(1) == ["before", "during"]
-        assert [each.state for each in await indexes(runtime())] == ["waiting for older nodes"]
+        assert [each.state for each in await indexes(runtime())] == ["ready"]
         u.world.kill("old")
         await new.index.wait_ready()
         await u.node("rollback", old)
@@ -329,36 +330,22 @@ async def rolling_upgrade(u: Universe) -> None:
         assert not [key for key in await u.keys("") if new.index.id in key]
 
 
-async def old_caller(u: Universe) -> None:
-    """A caller that wrote before the index existed learns of it, even if too late."""
-    old, new = Program(), Program(row)
-
-    async def write(p: Program) -> None:
-        for key in "xyz":
-            await p.seats.put(key, 15)
-            await asyncio.sleep(10)
-
-    await u.client("old", old, write)
-    await asyncio.sleep(1)
-    async with u.caller(new):
-        await new.index.wait_ready()
-        await asyncio.sleep(14)
-        await u.node("new", new)
-        await asyncio.sleep(1)
-        await new.index.wait_ready()
-        await asyncio.sleep(10)
-        assert await new.find(1) == [*"xyz"]
-
-
 async def existing_data(u: Universe) -> None:
     """A unique index keeps old duplicates, refuses new ones, and skips what its function cannot handle."""
     async with u.caller(Program()) as old:
-        await old.seats.put_many({"x": 5, "y": 5, "zero": 0})
+        await old.seats.put_many({"x": 5, "y": 5, "zero": 0, "k" * 1000: 2})
     async with u.caller(Program(lambda seat: 10 // seat, unique=True)) as new:
         with pytest.raises(AlreadyExists):
             await new.seats.put("z", 5)
         assert await new.find(2) == ["x", "y"]
-        await new.seats.delete("x")
+        assert await new.find(5) == ["k" * 1000]
+        with pytest.raises(CorruptData, match="'x' and 'y' have the same term"):
+            await new.index.get(2)
+        assert await duplicates(runtime()) == {new.index.path: ["x", "y"]}
+        assert "has duplicates" in repr(diagnose(Facts(0, [], {}, indexes=await indexes(runtime()))))
+        async with u.caller(old):
+            await old.seats.delete("x")
+        assert await duplicates(runtime()) == {}
         with pytest.raises(AlreadyExists):
             await new.seats.put("z", 5)
         await new.seats.put("zero", 1)

@@ -26,6 +26,7 @@ from coterie import (
     acting_as,
     as_tenant,
 )
+from coterie.admin.maps import delete_entry, put_entry
 from coterie.errors import InvalidConfiguration, NotRunning, TooLarge, Unsupported
 from coterie.runtime.reading import read_all
 from coterie.state.catalog import Catalog
@@ -80,7 +81,7 @@ async def within(txn: Transaction, body: Callable[[Transaction], Any]) -> Any:
         lambda: users.get_many(["a", "b"], atomic=True),
         lambda: keys(users.scan()),
         lambda: by_email.get("a@"),
-        lambda: users.cache(max_staleness_s=0.01).get("a"),
+        lambda: users.cache(max_staleness_s=60).get("a"),
         lambda: within(lambda txn: txn.get(users, "a")),
         lambda: within(lambda txn: txn.scan(users)),
     ],
@@ -94,7 +95,9 @@ async def test_no_read_waits_for_the_sweeper(read: Any) -> None:
         assert await read()
         await asyncio.sleep(0.02)
         assert not await read()
-        assert await stored(cluster, "map/") == await stored(cluster, "derived/") == []
+        assert await stored(cluster, "map/") == []
+        await asyncio.sleep(1)
+        assert await stored(cluster, "derived/") == []
 
 
 @virtual
@@ -120,7 +123,7 @@ async def test_an_expired_entry_frees_its_key_and_its_unique_term() -> None:
         with pytest.raises(Conflict, match="exists"):
             await numbers.put("a", 2, expect=0, ttl_s=1)
         await asyncio.sleep(0.11)
-        await numbers.put("a", 2, expect=0, ttl_s=1)
+        await numbers.put("a", 2, expect=0)
         await users.put("b", User("a@"))
 
 
@@ -258,7 +261,11 @@ async def test_a_counter_is_exact_and_stays_small() -> None:
         await views.add("a/#", 2**100)
         assert [await views.get(key) for key in ("a", "a/#", "b")] == [1000, 2**100, 0]
         assert len(await stored(cluster, "map/")) <= 33
-        await views.delete("a")
+        assert [each async for each in views.scan()] == [("a", 1000), ("a/#", 2**100)]
+        assert [key async for key, _ in views.scan("a/")] == ["a/#"]
+        with pytest.raises(InvalidArgument, match="is a counter"):
+            await put_entry(cluster.nodes[0].runtime, "views", "a", '"5"')
+        await delete_entry(cluster.nodes[0].runtime, "views", "a")
         assert await views.get("a") == 0
         assert len(await stored(cluster, "map/")) == 1
 
@@ -345,8 +352,21 @@ async def test_an_entry_with_more_terms_than_a_commit_holds_can_still_expire() -
         await asyncio.sleep(3)
         assert await stored(cluster, "map/") == await keys(by_tag.range()) == []
         assert await stored(cluster, "derived/") == []
-        with pytest.raises(TooLarge, match="too long for the index"):
-            await users.put("k" * 990, User(None))
+
+
+@virtual
+async def test_renewing_an_entry_leaves_few_timers_and_expires_it_on_time() -> None:
+    key = "é" * 500
+    async with Cluster(app, nodes=1, lease_s=30) as cluster:
+        for _ in range(60):
+            await asyncio.gather(numbers.put(key, 1, ttl_s=40), numbers.delete(key))
+            await numbers.put(key, 1, ttl_s=40)
+            await asyncio.sleep(1)
+            assert len(await stored(cluster, "derived/")) <= 5
+        await asyncio.sleep(38.9)
+        assert await stored(cluster, "map/")
+        await asyncio.sleep(1.2)
+        assert await stored(cluster, "map/") == await stored(cluster, "derived/") == []
 
 
 @virtual

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from index_upgrade_scenarios import (
+    delayed_write, old_caller, old_handlers, older_coterie, unique_for_old_writers, two_versions_in_a_storm)
 from mutation import fails_with_mutant
 from strong_map_scenarios import (
     batches_in_a_storm,
@@ -14,7 +16,6 @@ from strong_map_scenarios import (
     expiry_in_a_storm,
     indexes_in_a_storm,
     killed_at_a_commit,
-    old_caller,
     old_writers_in_a_storm,
     rolling_upgrade,
     rotating_keys,
@@ -28,7 +29,7 @@ from coterie import (
 from coterie.security.rekey import _Rekeying
 from coterie.state import index_records, maintenance, writes
 from coterie.state.caches import _Contents
-from coterie.state.catalog import Catalog
+from coterie.state.foreign_indexes import ForeignIndexes
 from coterie.state.counters import StrongCounter
 from coterie.state.expiry import ClusterClock, Expiry
 from coterie.state.index_records import IndexRecords
@@ -37,6 +38,7 @@ from coterie.state.indexes import Index
 STORMS = (
     indexes_in_a_storm,
     old_writers_in_a_storm,
+    two_versions_in_a_storm,
     expiry_in_a_storm,
     counting_in_a_storm,
     batches_in_a_storm,
@@ -47,7 +49,7 @@ SLOW = pytest.mark.slow("src/coterie/state")
 
 @pytest.mark.parametrize(
     "scenario",
-    [cache_in_a_partition, wrong_clocks, rolling_upgrade, old_caller, existing_data, rotating_keys],
+    [cache_in_a_partition, wrong_clocks, rolling_upgrade, old_caller, delayed_write, old_handlers, older_coterie, unique_for_old_writers, existing_data, rotating_keys],
 )
 def test_the_promise_holds(scenario: Any) -> None:
     for seed in range(2):
@@ -71,7 +73,7 @@ def test_a_node_may_die_at_every_commit(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(index_records, "_MAX_SCANNED", 1)
+    monkeypatch.setattr(index_records, "_MAX_SCANNED", 0)
     with pytest.raises(Unavailable, match="still being built"):
         simulate(rolling_upgrade)
 
@@ -80,20 +82,22 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     ("scenario", "function", "old", "new"),
     [
-        (indexes_in_a_storm, maintenance.maintain, "txn._reads[stored] = former", "pass"),
-        (indexes_in_a_storm, IndexRecords._claim, "txn._reads.setdefault(guard, claimed)", "pass"),
-        (old_writers_in_a_storm, maintenance.maintain, "catalog.undeclared", "{}"),
+        (indexes_in_a_storm, maintenance.maintain, ".update(txn, keys)", ".update(txn, keys); [txn._reads.pop(k) for k in keys]"),
+        (indexes_in_a_storm, IndexRecords._claim, "read_checked, txn, claims", "read_checked, txn, ()"),
+        (old_writers_in_a_storm, ForeignIndexes.amend, " + markers", ""),
+(two_versions_in_a_storm, ForeignIndexes.answer, "txn._checks()", "()"),
+(delayed_write, ForeignIndexes.repair, "Commit(markers)", "Commit()"),
         (old_writers_in_a_storm, IndexRecords.catch_up, ", checks)", ")"),
         (expiry_in_a_storm, Expiry._delete, "txn._checks()", "()"),
-        (expiry_in_a_storm, Expiry._fire, "deadline_of(entry) ==", ""),
+        (expiry_in_a_storm, Expiry._fire, "(deadline := deadline_of(entry))", "(deadline := self._window(timer).start)"),
         (counting_in_a_storm, StrongCounter._compact, ", checks)", ")"),
         (batches_in_a_storm, writes.get_many, "if atomic:", "if False:"),
         (cache_in_a_partition, _Contents.get, "now >= slot.valid_until", "False"),
         (wrong_clocks, ClusterClock._synchronize, "[:_VOTERS]", "[:0]"),
-        (rolling_upgrade, IndexRecords._advance, "ready=not mixed", "ready=True"),
+        (older_coterie, IndexRecords._backfill, "self._catalog.has_unfenced_nodes()", "False"),
         (rolling_upgrade, Index.__init__, "fingerprint(function,", "fingerprint(None,"),
-        (old_caller, Catalog._on_member, "self._learn(path)", "self._learn(path) and False"),
-        (existing_data, IndexRecords._claim, "if not self._filled", "if False"),
+        (old_caller, ForeignIndexes.amend, "combined=True", "combined=True)[:0] + ("),
+        (existing_data, IndexRecords.update, "if not self._ready", "if False"),
         (rotating_keys, _Rekeying._rewrite, "deadline_of(entry)", "0"),
         (killed_at_a_commit, StrongCounter.add, "await current_step", "None and current_step"),
     ],
