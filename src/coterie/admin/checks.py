@@ -191,7 +191,7 @@ CHECKS: Mapping[str, Check] = {
     ),
     "index_duplicates": Check(
         "warning", "state", "coterie map indexes TARGET",
-        "They were written while the index was not enforced. `get` fails for their term until you change one.",
+        "They were written while the index was not enforced. `get` fails for their term until one changes.",
     ),
     "obsolete_index": Check(
         "warning", "state", "coterie map drop-index TARGET {0}",

@@ -134,7 +134,9 @@ async def put_entry(
 ) -> int:
     """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
     if name in runtime.app.declared(StrongCounter):
-        raise InvalidArgument(f"{name} is a counter, so it cannot be set", hint="`coterie map delete` resets it")
+        raise InvalidArgument(
+            f"{name} is a counter, so it cannot be set", hint="`coterie map delete` resets it"
+        )
     found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
     try:
         new = codec_for(found.type).decode_json(value)

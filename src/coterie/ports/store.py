@@ -285,8 +285,10 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     keys = [put.key for put in puts]
     keys += deletes
     written = len(keys)
-    keys += [check.key for check in checks]
-    keys += [fence.name for fence in fences]
+    if checks:
+        keys += [check.key for check in checks]
+    if fences:
+        keys += [fence.name for fence in fences]
     for key in keys:
         # Almost every key is right, and is seen to be so without a call.
         if type(key) is not str or not (key and key.isascii()) or len(key) > max_key or "\0" in key:

@@ -75,7 +75,8 @@ class StateBlock(Block):
                 entropy=entropy,
                 operations=operations,
                 shard_key=shard_key,
-                indexed=self._catalog.indexed,
+                indexed=bool(declared.indexes),
+                expiring=self._catalog.expiries,
             )
         runtime.bindings[Transactional] = TransactionBinding(
             store=store, entropy=entropy, operations=operations, coordinator=self._coordinator

@@ -1,39 +1,40 @@
-"""`Catalog`: which maps of a process need more than a plain write, and the tasks that maintain them.
-
-A process reads the list of indexes from the Store once, before its first write. So it also knows the indexes
-that only another version of the program declares.
-"""
+"""`Catalog`: what the strong maps of a process share, and the tasks that maintain them."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..background import Background, cancel_and_wait
 from ..context import CURRENT, Call
-from ..errors import Conflict, Outcome, Unavailable
-from ..membership import Event, MembershipBlock
-from ..ports.store import Check, Commit, Put, Store
-from ..runtime import Attempts, Runtime
-from ..runtime.reading import read_all
+from ..errors import Outcome, Unavailable
+from ..membership import MembershipBlock
+from ..ports.store import Commit, Store
+from ..runtime import Runtime
 from .fencing import unapplied
-from .layout import Layout
+from .layout import Layout, Tags
 
 if TYPE_CHECKING:
     from .expiry import Expiry
+    from .foreign_indexes import ForeignIndexes
+    from .indexes import Index
     from .maps import StrongMap
 
-__all__ = ["Catalog"]
+__all__ = ["CLAIM", "INDEX", "UNIQUE", "Catalog"]
 
 T = TypeVar("T")
 
+INDEX = "index:"
+"""Starts the tag of an index in the layout. Its id follows."""
+UNIQUE = ":unique"
+"""Ends a second item in `Member.indexes` for an index that is unique."""
+CLAIM = "claim_terms"
+"""The question that other processes ask a node with a unique index."""
 _PROBE_S = 300.0
-_log = logging.getLogger("coterie.state")
 
 
 class Catalog:
@@ -48,59 +49,40 @@ class Catalog:
         self.prefix: str = f"{runtime.app.name}/index/"
         """The state of each index is stored below this, under `map/id`."""
         self.maps: dict[str, StrongMap[Any]] = {each.name: each for each in maps}
-        self.indexed: set[object] = set(self.maps.values())
-        """The maps that have an index. Until `load` has returned, all of them may have one."""
-        self.undeclared: dict[str, list[str]] = {}
-        """By map, the ids of the indexes that exist but that this program does not declare."""
+        self.indexes: dict[str, Index[Any, Any]] = {
+            index.path: index for each in self.maps.values() for index in each.indexes.values()
+        }
+        self.expiries: dict[StrongMap[Any], Expiry] = {}
         self.counts: Counter[tuple[str, ...]] = Counter()
         """For metrics, by map and event."""
-        self._loaded = False
         self._closed = False
         self._parts: dict[Hashable, Any] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._shared: dict[Hashable, asyncio.Task[Any]] = {}
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
-        runtime.indexes = tuple(index.path for each in self.maps.values() for index in each.indexes.values())
         self.membership: MembershipBlock = runtime.block(MembershipBlock)
-        self.membership.followers.append(self._on_member)
+        self.layout.amend = self._amend
+        self.layout.repair = lambda commit: self._foreign.repair(commit)  # noqa: PLW0108 - loads it lazily
+        unique = [path + UNIQUE for path, index in self.indexes.items() if index.unique]
+        runtime.indexes = (*self.indexes, *unique)
+        if unique:
+            runtime.control.serve(CLAIM, tuple[str, Commit], self._answer)
 
-    async def load(self) -> None:
-        """Find out which indexes exist, unless that is known."""
-        if not self._loaded:
-            await self.shared("load", self._load)
+    @cached_property
+    def _foreign(self) -> ForeignIndexes:
+        from .foreign_indexes import ForeignIndexes
 
-    async def _load(self) -> None:
-        for entry in await read_all(self.store, self.prefix):
-            self._learn(entry.key.removeprefix(self.prefix))
-        for member in self.membership.members:
-            for path in member.indexes:
-                self._learn(path)
-        self.indexed -= {m for m in self.maps.values() if not m.indexes and m.name not in self.undeclared}
-        self._loaded = True
+        return ForeignIndexes(self)
 
-    def _learn(self, path: str) -> bool:
-        """Note that an index exists; return whether that is news."""
-        name, _, id_ = path.partition("/")
-        if name not in self.maps or path in self.runtime.indexes or id_ in self.undeclared.get(name, ()):
-            return False
-        _log.info("the index %s is not declared here; if it is obsolete, use `coterie map drop-index`", path)
-        self.undeclared.setdefault(name, []).append(id_)
-        self.indexed.add(self.maps[name])
-        return True
+    def _amend(self, commit: Commit, tags: Tags) -> Awaitable[Commit]:
+        return self._foreign.amend(commit, tags)
 
-    def _on_member(self, event: Event) -> None:
-        for path in event.member.indexes:
-            if self._loaded and self._learn(path):  # A backfill may have missed this process's last writes.
-                self.spawn(f"restarting the backfill of {path}", partial(self.invalidate, path))
+    async def _answer(self, question: tuple[str, Commit]) -> Commit | str:
+        return await self.shared(object(), partial(self._foreign.answer, *question))
 
-    async def invalidate(self, path: str) -> None:
-        """Make the backfill of an index start again, if the index exists."""
-        async for _ in Attempts(self.runtime.ports.entropy):
-            with suppress(Conflict):
-                if (entry := await self.store.get(key := self.prefix + path)) is not None:
-                    await self.store.commit(Commit((Put(key, b""),), (), (Check(key, entry.version),)))
-                return
-        raise Conflict(f"the state of the index {path} keeps changing", hint="try again")
+    def has_unfenced_nodes(self) -> bool:
+        """Return whether a node runs a version of Coterie that ignores indexes."""
+        return any(member.indexes is None for member in self.membership.members)
 
     def derived(self, name: str) -> str:
         """Return the prefix of the timers and index records of a map."""
@@ -115,15 +97,16 @@ class Catalog:
 
     def expiry(self, mapping: StrongMap[Any]) -> Expiry:
         """Return what deletes the expired entries of a map."""
-        from .expiry import Expiry
+        if mapping not in self.expiries:
+            from .expiry import Expiry
 
-        return self.part(Expiry, mapping)
+            self.expiries[mapping] = Expiry(self, mapping)
+        return self.expiries[mapping]
 
     def run(self) -> None:
         """Start what a node does by itself."""
-        for mapping in self.maps.values():
-            for index in mapping.indexes.values():
-                index.records(self).start_backfill()
+        for index in self.indexes.values():
+            index.records(self).start_backfill()
         if self.maps:
             self.spawn("looking for entries that expire", self._probe)
 

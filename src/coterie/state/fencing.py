@@ -76,7 +76,7 @@ async def commit_step(store: Store, commit: Commit, fence: Fencing | None, name:
 async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:
     """Commit under `fence`; raise `Fenced` if that is why it is refused, `Conflict` for other checks."""
     try:
-        version = await _commit(store, commit, fence)
+        version = await (store.commit(commit) if fence is None else _commit(store, commit, fence))
     except BaseException as error:
         note_failure(error)
         raise
@@ -85,10 +85,8 @@ async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> 
     return version
 
 
-async def _commit(store: Store, commit: Commit, fence: Fencing | None) -> int:
+async def _commit(store: Store, commit: Commit, fence: Fencing) -> int:
     checks, fences = conditions(fence)
-    if not checks and not fences:
-        return await store.commit(commit)
     try:
         return await store.commit(
             msgspec.structs.replace(commit, checks=commit.checks + checks, fences=commit.fences + fences)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from ..codec import record_decoder
-from ..errors import AlreadyExists, Conflict, CoterieError, InvalidArgument, Outcome, Unavailable
+from ..errors import AlreadyExists, CoterieError, InvalidArgument, Outcome, Unavailable
 from ..membership import Member
 from ..ports.store import Commit, Put
 from ..runtime import ask
@@ -83,10 +83,10 @@ class ForeignIndexes:
         indexes = self._indexes if tags is self._tags else await self._load(tags)
         if not indexes:
             return commit
+        original = commit
         for index in indexes:
-            if index.enforcers and (puts := tuple(p for p in commit.puts if p.key.startswith(index.entries))):
-                deletes = tuple(key for key in commit.deletes if key.startswith(index.entries))
-                commit = _joined(commit, await self._ask(index, Commit(puts, deletes)))
+            if index.enforcers and any(put.key.startswith(index.entries) for put in commit.puts):
+                commit = _joined(commit, await self._ask(index, original))
         marked = [index for index in indexes if not index.enforcers]
         markers = _markers(marked, commit, combined=False)
         size = sum(map(len, (commit.puts, commit.deletes, commit.checks, commit.fences, commit.ranges)))
@@ -99,20 +99,25 @@ class ForeignIndexes:
         if markers := _markers(await self._load(self._catalog.layout.tags), commit, combined=True):
             await self._catalog.store.commit(Commit(markers))
 
-    async def _ask(self, index: _Foreign, writes: Commit) -> Commit:
+    async def _ask(self, index: _Foreign, commit: Commit) -> Commit:
         runtime, answer = self._catalog.runtime, None
+        puts = tuple(put for put in commit.puts if put.key.startswith(index.entries))
+        body = index.path, Commit(puts, tuple(key for key in commit.deletes if key.startswith(index.entries)))
         first = runtime.ports.entropy.randbelow(len(index.enforcers))
         for address in (index.enforcers[first:] + index.enforcers[:first])[:_MAX_ASKED]:
             with suppress(CoterieError):
-                body = index.path, writes
                 answer = await ask(runtime.channels[address], CLAIM, _ANSWER, timeout_s=_ASK_S, body=body)
             if isinstance(answer, Commit):
                 return answer
             if answer:
+                # The refusal means nothing if the writer has read stale values.
+                await unapplied(
+                    runtime.ports.store.commit(Commit(checks=commit.checks, ranges=commit.ranges))
+                )
                 raise AlreadyExists(answer, hint="another version of the program declares that index")
         self._forget()
         raise Unavailable(
-            f"this program does not declare the unique index {index.path}, and no node that does has answered",
+            f"this program does not declare the unique index {index.path}, and no node that does answers",
             hint="try again, or upgrade this process",
             outcome=Outcome.NOT_APPLIED,
         )
@@ -142,10 +147,8 @@ def _markers(indexes: Iterable[_Foreign], commit: Commit, *, combined: bool) -> 
 
 
 def _joined(commit: Commit, added: Commit) -> Commit:
-    checks = {each.key: each for each in commit.checks}
-    for check in added.checks:
-        if checks.setdefault(check.key, check) != check:
-            raise Conflict(f"{check.key!r} has changed")
+    """Merge two commits. If they have read different versions of a key, the older one fails the check."""
+    checks = tuple(dict.fromkeys(commit.checks + added.checks))
     puts = {put.key: put for put in commit.puts + added.puts}
     deletes = tuple(key for key in dict.fromkeys(commit.deletes + added.deletes) if key not in puts)
-    return replace(commit, puts=tuple(puts.values()), deletes=deletes, checks=tuple(checks.values()))
+    return replace(commit, puts=tuple(puts.values()), deletes=deletes, checks=checks)

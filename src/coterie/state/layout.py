@@ -173,7 +173,7 @@ class Layout:
         await self._validate(prefix, routes)
         return page
 
-    async def commit(self, commit: Commit) -> int:
+    async def commit(self, commit: Commit, attempts: Attempts | None = None) -> int:
         while True:
             if self.tags and self._now() >= self._renew_at:
                 await unapplied(self.refresh())  # A tag that was withdrawn must not refuse the commit.
@@ -192,15 +192,28 @@ class Layout:
                 revision = await self._store.commit(replace(sent, checks=(*sent.checks, seen)))
             except Conflict as error:
                 if isinstance(error, Fenced) or await unapplied(self.refresh()) == seen:
-                    raise
+                    return await self._retry(error, commit, sent, attempts)
             else:
                 if began >= self._renew_at and seen is self.unchanged:
                     self._extend(began)
                 return revision
-        revision = await self._store.commit(sent)
+        try:
+            revision = await self._store.commit(sent)
+        except Conflict as error:
+            return await self._retry(error, commit, sent, attempts)
         if self._now() >= expires_at:
             await self._validate_late(sent, seen)
         return revision
+
+    async def _retry(self, error: Conflict, commit: Commit, sent: Commit, attempts: Attempts | None) -> int:
+        """Commit again if only checks that `amend` added have failed. Otherwise raise."""
+        if error.code != Conflict.code or sent.checks == commit.checks:
+            raise error
+        await unapplied(self._store.commit(Commit(checks=commit.checks, ranges=commit.ranges)))
+        attempts = attempts or Attempts(self._entropy)
+        if await anext(attempts, None) is None:
+            raise error
+        return await self.commit(commit, attempts)
 
     async def _validate_late(self, commit: Commit, seen: Check) -> None:
         """Raise if the layout may have changed before an unchecked commit was applied."""

@@ -103,8 +103,10 @@ class StrongMap(MapValues[V]):
     async def get(self, key: str, default: D) -> V | D: ...
     async def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` when it is absent."""
-        binding, stored = self.locate(key)
-        entry = await binding.store.get(stored)
+        binding = self._binding()
+        if type(key) is not str or not key or binding.operations.has_rules:
+            self.locate(key)
+        entry = await binding.store.get(binding.prefix + key)
         if entry is not None and entry.value and entry.value[0] == MARKER:
             entry = await self.unexpired(entry)
         return default if entry is None else self.decode(entry)

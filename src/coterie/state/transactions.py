@@ -312,7 +312,8 @@ class Transaction:
     def _check(
         self, mapping: StrongMap[Any], binding: MapBinding, stored: str, is_prefix: bool = False
     ) -> None:
-        self._check_open()
+        if self._ended:
+            self._check_open()
         if binding.shard_key is not None:
             self._check_own_commit()
             shard = binding.shard_key(stored, is_prefix)

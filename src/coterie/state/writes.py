@@ -132,7 +132,9 @@ async def put_many(
             for key in keys:
                 txn.put(mapping, key, items[key], ttl_s=ttl_s)
 
-        await transact(mapping, await current_step(f"put_many {mapping.name}/{min(map(str, keys))}"), fence, body)
+        await transact(
+            mapping, await current_step(f"put_many {mapping.name}/{min(map(str, keys))}"), fence, body
+        )
         written += len(keys)
 
     if atomic and items:

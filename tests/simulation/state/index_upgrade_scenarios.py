@@ -78,7 +78,10 @@ async def older_coterie(u: Universe) -> None:
 async def unique_for_old_writers(u: Universe) -> None:
     """A version without the index, or without `unique`, obeys it while a node declares it."""
     options = {"per_tenant": True, "encrypt": EncryptionKeys("k" * 32)}
-    old, new = Program(row if u.world.tape.seed % 2 else None, **options), Program(row, unique=True, **options)
+    old, new = (
+        Program(row if u.world.tape.seed % 2 else None, **options),
+        Program(row, unique=True, **options),
+    )
     async with u.caller(old):
         with as_tenant("other"):
             await old.seats.put("x", 20)

@@ -323,7 +323,7 @@ async def rolling_upgrade(u: Universe) -> None:
         with pytest.raises(InvalidArgument, match="still declared"):
             await drop_index(runtime(), new.index.path)
         u.world.kill("new")
-        await changed.index.wait_ready()
+        await asyncio.sleep(15)
         found = diagnose(Facts(0, [], {}, indexes=await indexes(runtime())))
         assert f"coterie map drop-index TARGET {new.index.path}" in [each.command for each in found]
         await drop_index(runtime(), new.index.path)

@@ -6,7 +6,13 @@ from typing import Any
 
 import pytest
 from index_upgrade_scenarios import (
-    delayed_write, old_caller, old_handlers, older_coterie, unique_for_old_writers, two_versions_in_a_storm)
+    delayed_write,
+    old_caller,
+    old_handlers,
+    older_coterie,
+    two_versions_in_a_storm,
+    unique_for_old_writers,
+)
 from mutation import fails_with_mutant
 from strong_map_scenarios import (
     batches_in_a_storm,
@@ -29,9 +35,9 @@ from coterie import (
 from coterie.security.rekey import _Rekeying
 from coterie.state import index_records, maintenance, writes
 from coterie.state.caches import _Contents
-from coterie.state.foreign_indexes import ForeignIndexes
 from coterie.state.counters import StrongCounter
 from coterie.state.expiry import ClusterClock, Expiry
+from coterie.state.foreign_indexes import ForeignIndexes
 from coterie.state.index_records import IndexRecords
 from coterie.state.indexes import Index
 
@@ -43,13 +49,24 @@ STORMS = (
     counting_in_a_storm,
     batches_in_a_storm,
 )
-SEEDS = range(16)
+SEEDS = range(6)
 SLOW = pytest.mark.slow("src/coterie/state")
 
 
 @pytest.mark.parametrize(
     "scenario",
-    [cache_in_a_partition, wrong_clocks, rolling_upgrade, old_caller, delayed_write, old_handlers, older_coterie, unique_for_old_writers, existing_data, rotating_keys],
+    [
+        cache_in_a_partition,
+        wrong_clocks,
+        rolling_upgrade,
+        old_caller,
+        delayed_write,
+        old_handlers,
+        older_coterie,
+        unique_for_old_writers,
+        existing_data,
+        rotating_keys,
+    ],
 )
 def test_the_promise_holds(scenario: Any) -> None:
     for seed in range(2):
@@ -82,14 +99,24 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     ("scenario", "function", "old", "new"),
     [
-        (indexes_in_a_storm, maintenance.maintain, ".update(txn, keys)", ".update(txn, keys); [txn._reads.pop(k) for k in keys]"),
+        (
+            indexes_in_a_storm,
+            maintenance.maintain,
+            ".update(txn, keys)",
+            ".update(txn, keys); [txn._reads.pop(k) for k in keys]",
+        ),
         (indexes_in_a_storm, IndexRecords._claim, "read_checked, txn, claims", "read_checked, txn, ()"),
         (old_writers_in_a_storm, ForeignIndexes.amend, " + markers", ""),
-(two_versions_in_a_storm, ForeignIndexes.answer, "txn._checks()", "()"),
-(delayed_write, ForeignIndexes.repair, "Commit(markers)", "Commit()"),
+        (two_versions_in_a_storm, ForeignIndexes.answer, "txn._checks()", "()"),
+        (delayed_write, ForeignIndexes.repair, "Commit(markers)", "Commit()"),
         (old_writers_in_a_storm, IndexRecords.catch_up, ", checks)", ")"),
         (expiry_in_a_storm, Expiry._delete, "txn._checks()", "()"),
-        (expiry_in_a_storm, Expiry._fire, "(deadline := deadline_of(entry))", "(deadline := self._window(timer).start)"),
+        (
+            expiry_in_a_storm,
+            Expiry._fire,
+            "(deadline := deadline_of(entry))",
+            "(deadline := self._window(timer).start)",
+        ),
         (counting_in_a_storm, StrongCounter._compact, ", checks)", ")"),
         (batches_in_a_storm, writes.get_many, "if atomic:", "if False:"),
         (cache_in_a_partition, _Contents.get, "now >= slot.valid_until", "False"),

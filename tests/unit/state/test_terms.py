@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from operator import attrgetter
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -35,6 +36,10 @@ def test_a_moment_is_one_term_in_every_time_zone() -> None:
     assert encode(noon) == encode(noon.astimezone(timezone(timedelta(hours=5))))
 
 
+def divided(size: int) -> object:
+    return lambda v: v.a // size
+
+
 def test_fingerprints() -> None:
     assert fingerprint(lambda a: a.email) == fingerprint(lambda b: b.email)
     functions = (
@@ -47,6 +52,26 @@ def test_fingerprints() -> None:
         attrgetter("a"),
         attrgetter("b"),
         len,
+        lambda v: v.a > 18,
+        lambda v: v.a >= 18,
+        lambda v: v.a // 18,
+        lambda v: v.a % 18,
+        lambda v: -v.a,
+        *(divided(n) for n in (2, 3)),
+        *(lambda v, size=n: v.a // size for n in (4, 5)),
         str.lower,
     )
     assert len(set(map(fingerprint, functions))) == len(functions)
+
+
+SIZE = 10
+
+
+def bucket(number: int) -> int:
+    return bucket(-number) if number < 0 else number // SIZE
+
+
+def test_a_fingerprint_follows_helpers_and_constants(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = fingerprint(lambda v: bucket(v.a))
+    monkeypatch.setitem(globals(), "SIZE", 20)
+    assert fingerprint(lambda v: bucket(v.a)) != before

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 
 __all__ = ["SystemClock"]
 
@@ -15,16 +16,15 @@ _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 class SystemClock:
     """`Clock` on the clocks of the operating system."""
 
-    __slots__ = ("monotonic",)
+    __slots__ = ("boottime", "monotonic")
 
+    boottime: Callable[[], float]
     monotonic: Callable[[], float]
 
     def __init__(self) -> None:
         # The function itself is quicker than a method. Simulated hosts have one of their own at this point.
         self.monotonic = time.monotonic
-
-    def boottime(self) -> float:
-        return time.clock_gettime(_BOOTTIME)
+        self.boottime = partial(time.clock_gettime, _BOOTTIME)
 
     def time(self) -> float:
         return time.time()
