@@ -2,7 +2,8 @@
 
     python -m benchmarks.map_features [--quick] [--json]
 
-Each feature runs next to the raw Store, and next to what a program would do without the feature.
+Each feature runs next to the raw Store, and next to what a program would do without the feature. For a
+time to live, the raw commit writes two keys. For an index, it also reads and checks the entry.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from coterie import App
-from coterie.ports.store import Commit, Put, Store
+from coterie.ports.store import Check, Commit, Put, Store, version_of
 from coterie.testing import Cluster
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
@@ -62,6 +63,12 @@ def _parts(store: Store) -> dict[tuple[str, int], tuple[Goal, dict[str, Operatio
     def raw_put(n: int) -> Awaitable[int]:
         return store.commit(Commit((Put(f"raw/{n}", b"1"),)))
 
+    def raw_pair(n: int, *checks: Check) -> Awaitable[int]:
+        return store.commit(Commit((Put(f"raw/{n}", b"1"), Put(f"record/{n}", b"")), (), checks))
+
+    async def raw_indexed(n: int) -> int:
+        return await raw_pair(n, Check(f"raw/{n}", version_of(await store.get(f"raw/{n}"))))
+
     def raw_get(_: object) -> Awaitable[object]:
         return store.get("bench/map/searched/1")
 
@@ -69,7 +76,12 @@ def _parts(store: Store) -> dict[tuple[str, int], tuple[Goal, dict[str, Operatio
         ("put", 64): (Goal("plain", "raw", at_least=0.7), {
             "raw": raw_put,
             "plain": lambda n: plain.put(str(n), n),
-            "ttl_s": lambda n: plain.put(str(n), n, ttl_s=3600),
+        }),
+        ("put with ttl_s", 64): (Goal("ttl_s", "raw", at_least=0.5), {
+            "raw": raw_pair, "ttl_s": lambda n: plain.put(str(n), n, ttl_s=3600),
+        }),
+        ("indexed put", 64): (Goal("index", "raw", at_least=0.4), {
+            "raw": raw_indexed,
             "index": lambda n: indexed.put(str(n), n),
             "unique index": lambda n: unique.put(str(n), n),
         }),

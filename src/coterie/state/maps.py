@@ -256,7 +256,7 @@ class StrongMap(MapValues[V]):
         whatever `fn` raises. `ttl_s` sets a new time to live. Without it, the entry keeps its deadline.
         """
         binding, stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
-        step = await current_step(f"update {self.name}/{key}")
+        step = None if CURRENT.get().execution is None else await current_step(f"update {self.name}/{key}")
         if step is not None and step.result is not None:
             return self.decode(Entry(stored, step.result, step.version))
 

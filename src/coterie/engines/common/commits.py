@@ -18,7 +18,8 @@ def validate_numbers(commit: Commit) -> None:
         if put.lease and not is_lease(put.lease):
             raise InvalidArgument(f"a lease is an id that grant returned, not {put.lease!r}")
     for check in commit.checks:
-        _validate(check.version, "a version")
+        if type(check.version) is not int or not 0 <= check.version < _BEYOND:  # Saves a call per check.
+            _validate(check.version, "a version")
     for fence in commit.fences:
         _validate(fence.token, "a fencing token")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from functools import partial
 
 __all__ = ["SystemClock"]
 
@@ -16,15 +15,16 @@ _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 class SystemClock:
     """`Clock` on the clocks of the operating system."""
 
-    __slots__ = ("boottime", "monotonic")
+    __slots__ = ("monotonic",)
 
-    boottime: Callable[[], float]
     monotonic: Callable[[], float]
 
     def __init__(self) -> None:
         # The function itself is quicker than a method. Simulated hosts have one of their own at this point.
         self.monotonic = time.monotonic
-        self.boottime = partial(time.clock_gettime, _BOOTTIME)
+
+    def boottime(self) -> float:
+        return time.clock_gettime(_BOOTTIME)
 
     def time(self) -> float:
         return time.time()
