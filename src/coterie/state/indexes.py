@@ -84,7 +84,7 @@ class Index(Generic[K, V]):
         )
 
     def find(self, term: K, *, limit: int | None = None) -> AsyncGenerator[Item[V], None]:
-        """Iterate over the entries that have `term`, in the order of their keys."""
+        """Iterate over the entries that have `term`, ordered by the first 256 bytes of their keys."""
         if term is None:
             raise InvalidArgument(f"None is not a term: {self!r} leaves such entries out")
         return self._lookup(terms.encode(term), None, limit)

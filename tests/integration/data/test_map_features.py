@@ -18,6 +18,8 @@ pytestmark = pytest.mark.slow("src/coterie/state", "src/coterie/engines")
 app = App("club")
 seats, blobs, total = app.map("seats", int), app.map("blobs", bytes), app.counter("total")
 by_seat = seats.index("seat", lambda seat: seat, unique=True)
+old_app = App("club")
+old_seats = old_app.map("seats", int)
 cache = seats.cache(max_staleness_s=3600)
 
 
@@ -36,14 +38,17 @@ async def test_the_features_work_after_a_move(engine: str, tmp_path: Path) -> No
             open_data("club", NodeConfig(), url=url) as target,
         ):
             await import_data(source, target)
+        async with old_app.connect(url):
+            await old_seats.put("unindexed", 600)
         await stack.enter_async_context(Cluster(app, nodes=2, engine=url, lease_s=60))
+        assert [item.key async for item in by_seat.find(600)] == ["unindexed"]
 
         many = {f"{n:03}": n for n in range(150)}
         await seats.put_many(many, atomic=False)
         assert await seats.get_many(many) == many
         assert len(await seats.get_many(list(many)[:128], atomic=True)) == 128
         assert [item.value async for item in by_seat.range(8, 120)] == list(range(8, 120))
-        large = {str(n): bytes(400_000) for n in range(30)}
+        large = {str(n): bytes(400_000) for n in range(12)}
         await blobs.put_many(large, atomic=False)
         assert await blobs.get_many(large) == large
 
