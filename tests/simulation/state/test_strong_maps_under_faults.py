@@ -131,5 +131,5 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
 )
 def test_a_missing_safeguard_is_found(scenario: Any, function: Any, old: str, new: str) -> None:
     with fails_with_mutant(function, old, new):
-        for seed in SEEDS:
+        for seed in range(20):
             simulate(scenario, seed)
