@@ -285,10 +285,8 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     keys = [put.key for put in puts]
     keys += deletes
     written = len(keys)
-    if checks:
-        keys += [check.key for check in checks]
-    if fences:
-        keys += [fence.name for fence in fences]
+    keys += [check.key for check in checks] if checks else ()
+    keys += [fence.name for fence in fences] if fences else ()
     for key in keys:
         # Almost every key is right, and is seen to be so without a call.
         if type(key) is not str or not (key and key.isascii()) or len(key) > max_key or "\0" in key:

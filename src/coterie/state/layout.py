@@ -177,9 +177,8 @@ class Layout:
         while True:
             if self.tags and self._now() >= self._renew_at:
                 await unapplied(self.refresh())  # A tag that was withdrawn must not refuse the commit.
-            seen, expires_at, began, sent = self.unchanged, self._expires_at, self._now(), commit
-            if self.tags and self.amend is not None:
-                sent = await self.amend(commit, self.tags)
+            seen, expires_at, began = self.unchanged, self._expires_at, self._now()
+            sent = await self.amend(commit, self.tags) if self.tags and self.amend else commit
             writes = len(sent.puts) + len(sent.deletes)
             is_split = self._splits and self._is_split(_keys(sent), self.routes)
             if is_split or (writes < 2 and began < self._renew_at):

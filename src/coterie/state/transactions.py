@@ -453,8 +453,7 @@ class Transactional(SelfRecording, Generic[P, R]):
                     result = await self.function(txn, *args, **kwargs)
                 finally:
                     txn._ended = True
-                if txn._unread or txn._maintained or txn._chores:
-                    await txn._prepare()
+                await txn._prepare()
             except Exception as error:
                 # The function may have raised because it read a mix of two states, which never existed
                 # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
