@@ -20,7 +20,7 @@ from functools import partial
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING, Any
 
-from ..errors import Conflict, CoterieError
+from ..errors import Conflict, CoterieError, Outcome, Unavailable
 from ..membership import Member
 from ..ports.store import Commit, Entry, Put
 from ..runtime import Attempts, ask
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 __all__ = ["ClusterClock", "Expiry"]
 
 _VOTERS = 5
+_MAX_STEP_S = 1.0
 _ASK_S = 0.5
 _RESYNC_S = 60.0
 _RETRY_S = 5.0
@@ -62,6 +63,8 @@ class ClusterClock:
         self._catalog = catalog
         self._clock = catalog.runtime.ports.clock
         self._offsets = (0.0, 0.0)
+        self._votes = 0
+        """The most nodes that have agreed on the time, counted up to three."""
         self._valid_until = -math.inf
         catalog.membership.followers.append(self._on_member)
 
@@ -80,10 +83,14 @@ class ClusterClock:
         voters = sorted(nodes, key=lambda member: member.name)[:_VOTERS]
         offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
         majority = 2 * len(offsets) > len(voters) or not voters
+        votes = min(3, len(offsets)) if majority else 0
         if not majority or not voters:
             offsets.append(self._clock.time() - self._clock.boottime())
-        if majority or not self.agreed:
-            self._offsets, self.agreed = (median_low(offsets), median_high(offsets)), majority
+        medians = median_low(offsets), median_high(offsets)
+        # After an outage, the node with the wrong clock may be the first to come back.
+        outvoted = votes < self._votes and math.dist(medians, self._offsets) > _MAX_STEP_S
+        if (majority and not outvoted) or not self.agreed:
+            self._offsets, self.agreed, self._votes = medians, majority, max(votes, self._votes)
         self._valid_until = self._clock.boottime() + (_RESYNC_S if majority else _RETRY_S)
 
     async def _offset(self, member: Member) -> float | None:
@@ -141,6 +148,12 @@ class Expiry:
         async for _ in Attempts(self._catalog.runtime.ports.entropy):
             if entry is None or await self.remaining_s(entry) > 0:
                 return entry
+            if not self._clock.agreed:
+                raise Unavailable(
+                    f"{entry.key!r} may have expired, but too few nodes confirm the time",
+                    hint="try again; check this machine's clock, and that it can reach the nodes",
+                    outcome=Outcome.NOT_APPLIED,
+                )
             try:
                 await unapplied(self._delete([entry]))
             except Conflict:

@@ -63,7 +63,7 @@ class ForeignIndexes:
             for tag in tags.get(name, ())
             if tag.startswith(INDEX)
         ]
-        members, seen = catalog.membership.members, catalog.membership.members
+        members = seen = catalog.membership.members
         if not set(paths).issubset(runtime.indexes):  # After a pause, the local view may be out of date.
             entries = await unapplied(read_all(catalog.store, f"{runtime.app.name}/member/"))
             members = [_decode_member(each.value) for each in entries]
@@ -114,7 +114,7 @@ class ForeignIndexes:
                 await unapplied(
                     runtime.ports.store.commit(Commit(checks=commit.checks, ranges=commit.ranges))
                 )
-                raise AlreadyExists(answer, hint="another version of the program declares that index")
+                raise AlreadyExists(answer, hint="use another value")
         self._forget()
         raise Unavailable(
             f"this program does not declare the unique index {index.path}, and no node that does answers",

@@ -289,6 +289,32 @@ async def wrong_clocks(u: Universe) -> None:
         assert await u.keys("map/") == []
 
 
+async def wrong_clock_alone(u: Universe) -> None:
+    """A caller whose clock is a year ahead reaches no node. Then only the node with such a clock is left."""
+    program = Program()
+
+    async def read(p: Program) -> None:
+        await asyncio.sleep(1)
+        with suppress(Unavailable):
+            await p.seats.get("x")
+
+    for name in "abc":
+        await u.node(name, program)
+    u.world.clock("a", offset_s=YEAR_S)
+    async with u.caller(program):
+        await program.seats.put("x", 1, ttl_s=30)
+        await u.client("caller", program, read)
+        u.world.clock("caller", offset_s=YEAR_S)
+        u.world.block(["caller"], [*"abc"])
+        await asyncio.sleep(3)
+        for name in ("caller", "b", "c"):
+            u.world.kill(name)
+        await asyncio.sleep(25)
+        assert await program.seats.get("x") == 1
+        await asyncio.sleep(4)
+        assert await u.keys("map/") == []
+
+
 async def rolling_upgrade(u: Universe) -> None:
     """An index is added, rolled back, changed and dropped. The old node never hears of the new version."""
     old, new, changed = Program(), Program(row), Program(lambda seat: seat // 100)

@@ -26,6 +26,7 @@ from strong_map_scenarios import (
     rolling_upgrade,
     rotating_keys,
     simulate,
+    wrong_clock_alone,
     wrong_clocks,
 )
 
@@ -57,6 +58,7 @@ SLOW = pytest.mark.slow("src/coterie/state")
     "scenario",
     [
         cache_in_a_partition,
+        wrong_clock_alone,
         wrong_clocks,
         rolling_upgrade,
         old_caller,
@@ -120,10 +122,12 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
         (counting_in_a_storm, StrongCounter._compact, ", checks)", ")"),
         (batches_in_a_storm, writes.get_many, "if atomic:", "if False:"),
         (cache_in_a_partition, _Contents.get, "now >= slot.valid_until", "False"),
+        (wrong_clock_alone, ClusterClock._synchronize, "votes < self._votes", "False"),
+        (wrong_clock_alone, Expiry.unexpired, "not self._clock.agreed", "False"),
         (wrong_clocks, ClusterClock._synchronize, "[:_VOTERS]", "[:0]"),
         (older_coterie, IndexRecords._backfill, "self._catalog.has_unfenced_nodes()", "False"),
         (rolling_upgrade, Index.__init__, "fingerprint(function,", "fingerprint(None,"),
-        (old_caller, ForeignIndexes.amend, "combined=True", "combined=True)[:0] + ("),
+        (old_caller, ForeignIndexes.amend, "_markers(marked, commit, combined=True)", "()"),
         (existing_data, IndexRecords.update, "if not self._ready", "if False"),
         (rotating_keys, _Rekeying._rewrite, "deadline_of(entry)", "0"),
         (killed_at_a_commit, StrongCounter.add, "await current_step", "None and current_step"),
