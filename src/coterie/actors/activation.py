@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec.structs import replace
 
 from ..context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ..errors import (
+    CallCycle,
     CoterieError,
     Fenced,
     InvalidArgument,
@@ -30,7 +31,8 @@ from ..ports.store import ABSENT, Entry, version_of
 from ..ports.wire import Failure
 from ..sharding.groups import Replaced
 from .cycles import Wait, deadlocks
-from .records import Moved, Reply, encode, read_reply
+from .records import UNFINISHED, Interrupted, Moved, Reply, encode, read_reply
+from .recovery import Intent, unfinished_turn
 from .saving import Saver
 from .turns import Timer, Turn
 
@@ -49,7 +51,6 @@ class Activation:
         self.host: Host = host
         self.partition: Partition = partition
         self.path: str = path
-        self.name: str = f"{host.spec.name}[{path}]"
         self.stored: str = host.spec.keys.states + path
         """The key of its state in the Store."""
         self.actor: Any = None
@@ -73,6 +74,11 @@ class Activation:
         self._ready = self._ended = self._outdated = False
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
+    @property
+    def name(self) -> str:
+        """Such as `Cart[ann]`."""
+        return f"{self.host.spec.name}[{self.path}]"
+
     def run(self, turn: Turn, here: Call) -> Coroutine[Any, Any, bytes]:
         """Handle a message, and return its encoded reply once its effects are saved. Await it at once."""
         if (
@@ -87,7 +93,7 @@ class Activation:
 
     async def _run_in_order(self, turn: Turn, here: Call) -> bytes:
         method = turn.method
-        if self.pending >= self.host.spec.mailbox:
+        if self.pending >= self.host.spec.mailbox and self.turn is not turn:
             raise self._full()
         self.pending += 1
         try:
@@ -95,8 +101,8 @@ class Activation:
                 return await self._run_reentrant(turn, here)
             if self.turn is None:
                 self.turn = turn
-            else:
-                await self._wait(turn)
+            elif self.turn is not turn and (recorded := await self._queue(turn)) is not None:
+                return recorded
             if (
                 not (self._ready and turn.first)
                 or self._outdated
@@ -118,17 +124,20 @@ class Activation:
         here.execution, turn.running = turn, True
         if method.awaits:
             _join_chain(turn, here)
+            turn.intent = turn.intent or Intent.of(turn, here)
         try:
             reply = method.spec.result.encode(await method.call(actor, *turn.arguments))
             state = self.host.encode_state(actor.state)
-            if state != self._state or not turn.first or turn.effects or turn.execution:
+            if state != self._state or not turn.first or turn.effects or method.awaits:
                 self._stage(turn, state, reply)
         except BaseException as error:
             actor.state = self.host.spec.states.codec.decode(self._state)
             self._state = self.host.encode_state(actor.state)  # A set may have another order now.
+            if turn.intent is not None and turn.intent.survives(error):
+                self._interrupt(error)
             if not isinstance(error, Exception):
                 raise
-            failure = await self._failed(turn, error)
+            self._failed(turn, failure := error)
             if reply and here.acted and isinstance(error, CoterieError):
                 error.outcome = Outcome.UNKNOWN  # Its state was refused, but it has done other things.
         finally:
@@ -146,8 +155,10 @@ class Activation:
     async def _run_reentrant(self, turn: Turn, here: Call) -> bytes:
         if not self._ready or (self._outdated and self.turn is None):
             await self._wait(turn)
-            await self._prepare(turn, here)
-            self._release()
+            if self.turn is turn:
+                await self._prepare(turn, here)
+            if self.turn is turn:
+                self._release()
         if self._ended or not self.partition.is_owned():
             raise self._moved()
         codec, reader = self.host.spec.states.codec, copy.copy(self.actor)
@@ -161,8 +172,18 @@ class Activation:
 
     # The mailbox.
 
+    async def _queue(self, turn: Turn) -> bytes | None:
+        """Like `_wait`. But a duplicate that would deadlock gets its recorded reply, and not an error."""
+        try:
+            await self._wait(turn)
+        except CallCycle:
+            if (recorded := await self._recorded(turn)) is None:
+                raise
+            return recorded
+        return None
+
     async def _wait(self, turn: Turn) -> None:
-        """Return when `turn` has the actor to itself."""
+        """Return when `turn` has the actor to itself. A reentrant one waits only for the activation."""
         if self.turn is None:
             self.turn = turn
             return
@@ -217,31 +238,42 @@ class Activation:
             except BaseException:
                 self.passivate("failed")
                 raise
+            if turn.method.reentrant:
+                return None
+            if self.turn is not turn and (recorded := await self._queue(turn)) is not None:
+                return recorded
         if self.saver is not None:
             await self.saver.saved()
         if turn.effects is not None and (check := turn.effects.check) is not None:
-            return None if version_of(await self._get(check.key)) == check.version else b""
-        if turn.first or not turn.replies:
+            return None if version_of(await self.get(check.key)) == check.version else b""
+        return None if turn.first else await self._recorded(turn)
+
+    async def _recorded(self, turn: Turn) -> bytes | None:
+        if not turn.replies:
             return None
-        entry = await self._get(self.host.spec.keys.replies + turn.id)
+        entry = await self.get(self.host.spec.keys.replies + turn.id)
         return None if entry is None else self._replay(turn, read_reply(self.unseal(entry.value)))
 
-    async def _get(self, key: str, outcome: Outcome = Outcome.NOT_APPLIED) -> Entry | None:
+    async def get(self, key: str) -> Entry | None:
+        """Read an entry that no earlier commit of this partition can still change."""
         try:
-            await self.partition.owner.settle()
+            if self.partition.owner.in_doubt:
+                await self.partition.owner.settle()
             return await self.host.store.get(key)
         except (Replaced, Unavailable) as error:
-            raise Moved(
-                f"{self.name} could not be read: {str(error) or 'it has moved'}", outcome=outcome
-            ) from error
+            why = str(error) or "it has moved"
+            raise Interrupted(f"{self.name} could not be read: {why}", outcome=Outcome.NOT_APPLIED) from error
 
     async def _activate(self, turn: Turn, here: Call) -> None:
-        host, spec = self.host, self.host.spec
-        entry = await self._get(self.stored)
+        host, spec, unfinished = self.host, self.host.spec, None
+        if self.path in self.partition.unfinished or not self.partition.reminders.scanned:
+            record = await self.get(spec.keys.reminder(self.path, UNFINISHED))
+            unfinished = None if self._ended else await unfinished_turn(self, record)
+        entry = await self.get(self.stored)
         if self._ended:
             raise self._moved()
         actor = self.actor = spec.cls()
-        actor.key = spec.split(self.path)[1]
+        actor.key = spec.split(self.path)[1] if spec.per_tenant else self.path
         actor.state = spec.states.type() if entry is None else spec.states.decode(entry)
         self._newer = entry if spec.states.has_unknown_fields(self.stored) else None
         self.version = version_of(entry)
@@ -255,9 +287,24 @@ class Activation:
                 CURRENT.reset(token)
         self._ready = True
         host.count("activated")
+        for waiting in tuple(self.mailbox):
+            if waiting.method.reentrant and not (waiter := self.mailbox.pop(waiting)).done():
+                waiter.set_result(None)
+        if unfinished is not None and unfinished.intent is not None:
+            self.turn = unfinished
+            self.pending += 1
+            host.spawn(self._resume(unfinished, unfinished.intent))
+
+    async def _resume(self, turn: Turn, intent: Intent) -> None:
+        try:
+            await intent.resume(turn)
+        finally:
+            self.pending -= 1
+            if self.turn is turn:
+                self._release()
 
     def _replay(self, turn: Turn, reply: Reply) -> bytes:
-        if reply.digest != _digest(turn):
+        if reply.digest != turn.digest:
             raise KeyReused(
                 f"{turn.method.spec.target} was called with this idempotency key and other arguments",
                 hint="use a new key for each message; code that is retried must pass the same arguments",
@@ -274,6 +321,8 @@ class Activation:
 
     def _stage(self, turn: Turn, state: bytes, reply: bytes) -> None:
         """Hand the effects of a turn to the saver."""
+        if turn.intent is not None:
+            turn.intent.finish(turn)
         effects, newer = turn.effects, self._newer
         writes = {} if effects is None else effects.writes
         deleted = effects is not None and effects.initial is not None
@@ -283,10 +332,9 @@ class Activation:
             value = self.host.spec.states.encode(self.actor.state, None if deleted else newer, self.stored)
             writes[self.stored], newer = value, newer and Entry(self.stored, value, ABSENT)
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
-        stepped = turn.execution is not None and turn.execution.journal.keys
-        if writes or (turn.replies and (stepped or not turn.first)):
+        if writes or (turn.replies and not turn.first):
             record = (
-                self.seal(encode(Reply(_digest(turn), reply, None, save_session()))) if turn.replies else None
+                self.seal(encode(Reply(turn.digest, reply, None, save_session()))) if turn.replies else None
             )
             (self.saver or Saver(self)).add(turn, state, writes, record)
         self._state, self._newer = state, newer
@@ -294,21 +342,30 @@ class Activation:
             for name, timer in effects.timers.items():
                 self._set_timer(name, timer)
 
-    async def _failed(self, turn: Turn, error: Exception) -> Exception:
-        """Return what to raise for an error of the method, and record it if it is an answer."""
-        errors, turn.effects = self.host.errors, None
-        if isinstance(error, Fenced | LeaseLost) and turn.execution is not None:
+    def _interrupt(self, error: BaseException) -> NoReturn:
+        """Leave a turn to the next activation, and raise what its caller should see."""
+        self.passivate("failed")
+        if isinstance(error, Fenced | LeaseLost):
             self.host.forget_leases()
-            owner = self.partition.owner
-            if turn.first or version_of(await self._get(owner.key, Outcome.UNKNOWN)) != owner.version:
-                return Moved(f"a step of {self.name} was refused: {error}", outcome=Outcome.UNKNOWN)
-        if turn.replies and not turn.first and errors.find(error) and outcome_of(error) is Outcome.UNKNOWN:
+            raise Interrupted(f"a step of {self.name} was refused: {error}") from error
+        if isinstance(error, CoterieError):
+            error.outcome = Outcome.UNKNOWN
+        raise error
+
+    def _failed(self, turn: Turn, error: Exception) -> None:
+        """End a turn whose method has raised `error`. Record the error if it is an answer."""
+        errors, record, turn.effects = self.host.errors, None, None
+        if isinstance(error, Fenced | LeaseLost) and turn.execution is not None and turn.first:
+            self._interrupt(error)
+        writes = {} if turn.intent is None else turn.intent.finish(turn)
+        is_answer = errors.find(error) and outcome_of(error) is Outcome.UNKNOWN
+        if turn.replies and is_answer and (writes or not turn.first):
             sent = errors.to_failure(error)
-            reply = Reply(
-                _digest(turn), sent.detail, (sent.code, sent.message, sent.hint, sent.outcome), save_session()
-            )
-            (self.saver or Saver(self)).add(turn, self._state, {}, self.seal(encode(reply)))
-        return error
+            fields = sent.code, sent.message, sent.hint, sent.outcome
+            record = self.seal(encode(Reply(turn.digest, sent.detail, fields, save_session())))
+        if writes or record:
+            fits = len(record or b"") <= self.host.limits.max_value_bytes
+            (self.saver or Saver(self)).add(turn, self._state, writes, record if fits else None)
 
     def seal(self, value: bytes) -> bytes:
         """Encrypt `value` if the actor's state is encrypted."""
@@ -320,17 +377,20 @@ class Activation:
 
     # What the actor does by itself.
 
-    def own_call(self, deadline: float | None, seen: str = "") -> Call:
-        """Return the call for a hook, a timer or a reminder: it runs as the app, for the actor's tenant."""
+    def own_call(self, deadline: float | None, seen: str = "", who: Principal | None = None) -> Call:
+        """Return a call without a caller. It runs as `who`, or else as the app for the actor's tenant."""
         tenant, _ = self.host.spec.split(self.path)
-        metadata = Metadata(principal=Principal("node", "", tenant)) if tenant else None
+        metadata = Metadata(principal=who or Principal("node", "", tenant)) if who or tenant else None
         root = self.host.runtime.call
         session = root.session and root.bindings["sessions"].start(seen)
         return replace(root, deadline=deadline, metadata=metadata, acted=False, session=session)
 
-    async def run_own(self, turn: Turn, seen: str) -> None:
-        """Run a timer or a reminder. The current task must exist only for that."""
-        here = self.own_call(self.host.loop.time() + self.host.spec.reminder_timeout_s, seen)
+    async def run_own(
+        self, turn: Turn, seen: str, who: Principal | None = None, timeout_s: float = 0
+    ) -> None:
+        """Run a timer, a reminder or an unfinished message. The current task must exist only for that."""
+        timeout_s = max(timeout_s, self.host.spec.reminder_timeout_s)
+        here = self.own_call(self.host.loop.time() + timeout_s, seen, who)
         CURRENT.set(here)
         try:
             async with asyncio.timeout_at(here.deadline):
@@ -374,6 +434,8 @@ class Activation:
         self._ended = True
         del self.host.active[self.path], self.partition.active[self.path]
         self.host.count(why)
+        if self.path in self.partition.unfinished:
+            self.partition.reminders.expect(self.host.spec.keys.reminder(self.path, UNFINISHED), 0.0)
         for timer in self._timers.values():
             timer.cancel()
         for turn in tuple(self.mailbox):
@@ -394,8 +456,3 @@ def _join_chain(turn: Turn, here: Call) -> None:
     """Let the calls that `turn` makes say that it waits for them."""
     callers = (*turn.callers, turn.label)
     here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers)
-
-
-def _digest(turn: Turn) -> bytes:
-    """Return a digest of the arguments, unless a duplicate of the message is sure to have the same ones."""
-    return turn.method.spec.digest(turn.arguments) if turn.keyed or turn.callers else b""

@@ -10,19 +10,24 @@ from functools import partial
 from typing import Any
 
 from ..background import Background, cancel_and_wait
+from ..codec import UNREADABLE
+from ..context import CURRENT, Call
+from ..errors import NotFound
 from ..membership import Event, EventKind, MembershipBlock
 from ..ports.store import Entry
 from ..ports.usage import Usage
 from ..runtime import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
-from ..services import ServiceBlock
+from ..services import MethodSpec, ServiceBinding, ServiceBlock
+from ..services.spec import names_in
 from ..sharding.groups import Groups, Unit
 from ..telemetry import Counter, Family, gauges
-from .client import ActorBinding, Placement
+from .client import ActorRemote
 from .detector import DeadlockDetector
 from .facts import ActiveActor, NodeActors
 from .host import Host, Partition
+from .placement import Placement
 from .records import PARTITIONS, group_keys
-from .spec import ActorSpec
+from .spec import KEY, ActorSpec
 
 __all__ = ["ActorBlock"]
 
@@ -42,18 +47,18 @@ class ActorBlock(Block):
         self.channels: Channels = Channels(runtime.ports.wire)
         """Apart from those of services, because they are cut when a node loses its lease."""
         self.detector: DeadlockDetector = DeadlockDetector(runtime)
-        numbers = itertools.count()
-        self.new_id: Callable[[], str] = lambda: f"{runtime.id}{next(numbers)}"
+        self.new_id: Callable[[], str] = map(runtime.id.__add__, map(str, itertools.count())).__next__
         self.events: Counter = Counter(
             "coterie_actor_events_total",
             "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
-            "overloaded, reminded, reminder_failed.",
+            "overloaded, reminded, reminder_failed, resumed, abandoned.",
             ("actor", "event"),
         )
         self._groups: Groups | None = None
         self._background = Background(runtime.ports.entropy.random)
         runtime.control.answer("actors", self.summary)
         runtime.control.serve("actor_edited", str, self._edited)
+        runtime.control.serve("actor_can_read", tuple[str, str, bytes], self._can_read)
         runtime.control.serve("activations", tuple[str, str, int], self._activations)
 
     @classmethod
@@ -71,14 +76,14 @@ class ActorBlock(Block):
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
         membership.followers.append(self._cut_off)
         for spec in runtime.app.declared(ActorSpec).values():
-            placement = Placement(membership)
+            placement = Placement(runtime, spec)
             watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
             tuned = (each for each in self.services.app.tuned if each.service is spec.service)
             for client in (spec.service, *tuned):
-                runtime.bindings[client] = ActorBinding(self, spec, runtime.bindings[client], placement)
+                runtime.bindings[client].delegate(ActorRemote(self, spec, placement).send)
             if runtime.node:
-                self.hosts[spec.name] = Host(self, spec)
+                self.hosts[spec.name] = Host(self, spec, placement)
 
     def _cut_off(self, event: Event) -> None:
         """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
@@ -93,7 +98,7 @@ class ActorBlock(Block):
             units[unit] = Unit(unit, PARTITIONS, partial(Partition, host), _HANDOVER_S)
             for name, method in spec.service.methods.items():
                 receive = host.receiver(spec.method(name))
-                dispatcher.delegate(method, receive, runtime.bindings[spec.service].forward)
+                dispatcher.delegate(method, receive, partial(_forward, runtime.bindings[spec.service]))
         runtime.subscriptions += tuple(units)
         self._groups = Groups(runtime, group_keys(runtime.app.name), units)
 
@@ -169,6 +174,18 @@ class ActorBlock(Block):
                     )
         return found
 
+    async def _can_read(self, call: tuple[str, str, bytes]) -> bool:
+        """Return whether this version can read a message or a reminder, given its type, target and body."""
+        name, target, body = call
+        try:
+            host = self.hosts[name]
+            method = host.method_of(target)
+            spec = host.spec.service.methods[method.name] if KEY in names_in(target) else method.spec
+            spec.decoder(target)(body)
+        except (*UNREADABLE, KeyError, NotFound):
+            return False
+        return True
+
     async def _edited(self, stored: str) -> None:
         """Forget what is known of a state or a reminder that an operator has changed in the Store."""
         for host in self.hosts.values():
@@ -208,3 +225,13 @@ class ActorBlock(Block):
         """Return the totals of all actor types."""
         fields = ("partitions", "active", "hot", "failing_reminders")
         return {field: sum(self._by_type(field).values()) for field in fields}
+
+
+async def _forward(
+    binding: ServiceBinding, method: MethodSpec, arguments: tuple[Any, ...], here: Call
+) -> Any:
+    """Send a call that came over HTTP to its actor."""
+    here.key = None if here.metadata is None else here.metadata.idempotency_key
+    CURRENT.set(here)
+    assert here.deadline is not None  # noqa: S101 - the gateway sets one
+    return await binding.send(binding.plans[method.name], (), method.given(arguments), here, here.deadline)

@@ -20,9 +20,14 @@ class Wait(NamedTuple):
     holder: str
     """The turn that the message waits for."""
 
+    @property
+    def rank(self) -> tuple[bool, str]:
+        """The highest in a cycle is refused. A duplicate of a running message ranks lowest."""
+        return self.message != self.holder, self.message
+
 
 def deadlocks(waits: Sequence[Wait]) -> Iterator[tuple[str, CallCycle]]:
-    """Yield the messages to refuse. Each is the greatest of its cycle, so all nodes choose the same one."""
+    """Yield the messages to refuse. All nodes choose the same one in each cycle."""
     blocking = defaultdict(list)
     for wait in waits:
         for caller in wait.callers:
@@ -35,7 +40,7 @@ def deadlocks(waits: Sequence[Wait]) -> Iterator[tuple[str, CallCycle]]:
                 yield victim.message, cycle_error([_chain(victim, holder), *chains])
                 break
             for wait in blocking[holder]:
-                if wait.message < victim.message and wait.holder not in seen:
+                if wait.rank < victim.rank and wait.holder not in seen:
                     seen.add(wait.holder)
                     paths.append((wait.holder, (*chains, _chain(wait, holder))))
 

@@ -10,14 +10,16 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from ..codec import UNREADABLE
 from ..context import CURRENT, Call
-from ..errors import InvalidArgument, Overloaded
+from ..errors import InvalidArgument, NotFound, Overloaded
 from ..ports import Clock, Store, StoreGuarantees
 from ..runtime import Retention, Runtime
 from ..services import ErrorRegistry
 from ..sharding.groups import Ownership
 from .activation import Activation
-from .records import RETRY_WINDOW_S, Moved, derived_id, partition_of
+from .placement import Placement
+from .records import RETRY_WINDOW_S, Interrupted, Moved, derived_id, partition_of
 from .reminders import Reminders
 from .spec import ActorSpec, Method
 from .turns import Turn
@@ -45,6 +47,8 @@ class Partition:
         self.active: dict[str, Activation] = {}
         self.leaving: set[str] = set()
         """The actors whose last turn a handover waits for. They must not be activated here again."""
+        self.unfinished: set[str] = set()
+        """The actors that may have an unfinished message. Complete once `reminders.scanned` is true."""
         self.reminders: Reminders = Reminders(host, self)
         self._host = host
         self._boottime = host.clock.boottime
@@ -94,7 +98,7 @@ class Partition:
 class Host:
     """Delivers messages to the actors of one type, and activates and passivates them."""
 
-    def __init__(self, block: ActorBlock, spec: ActorSpec) -> None:
+    def __init__(self, block: ActorBlock, spec: ActorSpec, placement: Placement) -> None:
         runtime = block.runtime
         self.spec: ActorSpec = spec
         self.runtime: Runtime = runtime
@@ -110,17 +114,17 @@ class Host:
             lambda target: self.method_of(target).spec.decoder(target)
         )
         """Returns what reads the arguments of a reminder."""
-        self.retention: dict[bool, Retention] = {
-            False: Retention(self.store, 2 * RETRY_WINDOW_S),
-            True: Retention(self.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)),
-        }
-        """By `Turn.keyed`."""
+        self.journal_s: float = max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
+        self.long_retention: Retention = Retention(self.store, self.journal_s)
+        """For steps, and for replies to messages with an idempotency key."""
+        self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)
         self.partitions: dict[int, Partition] = {}
         self.active: OrderedDict[str, Activation] = OrderedDict()
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.rate: float = 0.0
         """Messages a second, between the last two sweeps."""
         self.hot: list[Activation] = []
+        self._placement = placement
         self._events = block.events
         self._observed = runtime.operations.observed("message")
 
@@ -137,19 +141,12 @@ class Host:
             activation = self.active.get(path) or self.activate(path)
             activation.messages += 1
             turn = Turn(
-                activation,
-                method,
-                arguments,
-                sent.message,
-                sent.callers,
-                not sent.retry,
-                False,
-                method.deduplicated,
+                activation, method, arguments, sent.message, sent.callers, not sent.retry, method.deduplicated
             )
             if sent.idempotency_key is not None:
                 who = sent.principal and sent.principal.identity
                 turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
-                turn.first, turn.keyed = False, True
+                turn.first, turn.digest = False, method.spec.digest(arguments)
             return self.observe(turn, here) if self._observed else activation.run(turn, here)
 
         return receive
@@ -213,6 +210,15 @@ class Host:
         """Return the method that a target such as `Cart.add(sku)` names."""
         return self.spec.method(target.partition("(")[0].partition(".")[2])
 
+    async def read_call(self, path: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
+        """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
+        try:
+            return self.method_of(target), self.decoder(target)(body)
+        except (*UNREADABLE, NotFound) as error:
+            if await self._placement.relocate(partition_of(path), target, body):
+                raise Moved(f"{target} needs a node of another version") from error
+            raise
+
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in a task that ends with the node."""
         task = self.loop.create_task(work)
@@ -225,7 +231,7 @@ class Host:
 
     def forget_leases(self) -> None:
         """Use new leases for the next records, since the Store may have lost the present ones."""
-        for each in self.retention.values():
+        for each in (self.long_retention, self.short_retention):
             each.forget()
 
     @contextmanager
@@ -233,7 +239,7 @@ class Host:
         """Log an error of work that has no caller."""
         try:
             yield
-        except Moved:
+        except (Interrupted, Moved):
             pass
         except Exception:  # noqa: BLE001 - the program's own
             _log.exception("%s failed", what)

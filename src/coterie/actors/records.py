@@ -2,7 +2,7 @@
 
 map/<type>/<path>                                the state; the path is the key, after its tenant if any
 actor/group/...                                  plans and owners of partitions, as for consumer groups
-actor/reminder/<type>/<partition>/<path>/<name>  a `Reminder`
+actor/reminder/<type>/<partition>/<path>/<name>  a `Reminder`, or the record of an unfinished `Message`
 actor/reply/<message id>                         a `Reply`; it expires
 actor/step/<message id>/<number>                 what a message has changed through handles; it expires
 """
@@ -16,14 +16,19 @@ from zlib import crc32
 import msgspec
 
 from ..codec import record_decoder
+from ..context import Principal
 from ..errors import Outcome, Unavailable
 from ..runtime.names import quoted
+from ..services.outcomes import Redirect
 from ..sharding.keys import GroupKeys
 
 __all__ = [
     "PARTITIONS",
     "RETRY_WINDOW_S",
+    "UNFINISHED",
     "ActorKeys",
+    "Interrupted",
+    "Message",
     "Moved",
     "Reminder",
     "Reply",
@@ -31,6 +36,7 @@ __all__ = [
     "encode",
     "group_keys",
     "partition_of",
+    "read_message",
     "read_reminder",
     "read_reply",
 ]
@@ -39,13 +45,32 @@ PARTITIONS = 64
 """Per actor type. All nodes and all stored reminders depend on this number, so it is not a setting."""
 RETRY_WINDOW_S = 120.0
 """For how long a client resends a message. Replies to messages without a key are kept twice as long."""
+UNFINISHED = "unfinished-message"
+"""The name of the reminder that records an actor's unfinished message. No method can have this name."""
 
 
-class Moved(Unavailable):
+class Moved(Redirect):
     """The activation is gone, or is not on this node. The client resends the message."""
 
     code = "actor_moved"
-    default_outcome = Outcome.NOT_APPLIED
+
+
+class Interrupted(Unavailable):
+    """The Store has failed or refused a request for a message. The client resends the message."""
+
+    code = "actor_interrupted"
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a node needs to run a message again without its caller."""
+
+    target: str
+    body: bytes
+    digest: bytes
+    principal: Principal | None
+    timeout_s: float
+    reminder: str
+    """The key of the reminder that it runs for, if any."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -84,6 +109,7 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
+read_message: Callable[[bytes], Message] = record_decoder(Message, "an unfinished message of an actor")
 read_reply: Callable[[bytes], Reply] = record_decoder(Reply, "the reply of an actor")
 read_reminder: Callable[[bytes], Reminder] = record_decoder(Reminder, "a reminder of an actor")
 

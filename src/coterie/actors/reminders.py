@@ -20,10 +20,12 @@ from ..errors import Conflict, Unavailable
 from ..ports.store import Check, Commit, Entry, Put
 from ..runtime.reading import pages
 from ..sharding.groups import Replaced
-from .records import Moved, Reminder, derived_id, encode, read_reminder
+from .actor import Actor
+from .records import UNFINISHED, Interrupted, Moved, Reminder, derived_id, encode, read_reminder
 from .turns import Effects, Turn
 
 if TYPE_CHECKING:
+    from .activation import Activation
     from .host import Host, Partition
 
 __all__ = ["Reminders"]
@@ -43,6 +45,7 @@ class Reminders:
 
     def __init__(self, host: Host, partition: Partition) -> None:
         self.failing: set[str] = set()
+        self.scanned: bool = False
         self._host = host
         self._partition = partition
         self._expected: dict[str, float] = {}
@@ -89,7 +92,11 @@ class Reminders:
         async for page in pages(self._host.store, prefix):
             for entry in page:
                 with self._host.logging_failure(f"reading {entry.key}"):
-                    self.expect(entry.key, self._read(entry).next_attempt)
+                    reminder = self._read(entry)
+                    self.expect(entry.key, reminder.next_attempt)
+                    if _is_intent(entry):
+                        self._partition.unfinished.add(reminder.path)
+        self.scanned = True
 
     def _read(self, entry: Entry) -> Reminder:
         reminder = read_reminder(entry.value)
@@ -105,33 +112,41 @@ class Reminders:
                 entry = await host.store.get(key)
                 self.failing.discard(key)
                 if entry is not None:
-                    await self._run_if_due(Check(key, entry.version), self._read(entry))
+                    await self._run_if_due(entry, self._read(entry))
                 again_s = math.inf
         finally:
-            self.expect(key, host.clock.time() + again_s)
+            if again_s < math.inf:  # Pause, even if the failed attempt has asked for another at once.
+                self._expected.pop(key, None)
+                self.expect(key, host.clock.time() + again_s)
             self._running.discard(key)
             self._changed.set()
 
-    async def _run_if_due(self, check: Check, reminder: Reminder) -> None:
-        if reminder.next_attempt > self._host.clock.time():
-            self.expect(check.key, reminder.next_attempt)
+    async def _run_if_due(self, entry: Entry, reminder: Reminder) -> None:
+        host = self._host
+        if reminder.next_attempt > host.clock.time():
+            self.expect(entry.key, reminder.next_attempt)
             return
         try:
-            await self._fire(check, reminder)
-        except Moved:
+            activation = host.active.get(reminder.path) or host.activate(reminder.path)
+            activation.messages += 1
+            await activation.run_own(await self.turn_for(activation, entry), reminder.seen)
+        except (Interrupted, Moved):
             raise
         except Exception as error:  # noqa: BLE001 - the program's own
-            await self._postpone(check, reminder, error)
+            await self._postpone(Check(entry.key, entry.version), reminder, error)
         else:
-            self.failing.discard(check.key)
-            self._host.count("reminded")
+            self.failing.discard(entry.key)
+            host.count("reminded")
 
-    async def _fire(self, check: Check, reminder: Reminder) -> None:
-        host, id_ = self._host, derived_id(reminder.id, reminder.due)
-        activation = host.active.get(reminder.path) or host.activate(reminder.path)
-        activation.messages += 1
+    async def turn_for(self, activation: Activation, entry: Entry) -> Turn:
+        """Return the turn that runs the reminder in `entry`."""
+        host, reminder = self._host, read_reminder(entry.value)
+        if _is_intent(entry):  # It is enough to wake the actor, which then finishes the message.
+            wake = replace(host.spec.method("on_activate"), call=Actor.on_activate)
+            return Turn(activation, wake, (), host.new_id())
+        id_ = derived_id(reminder.id, reminder.due)
         body, effects = activation.unseal(reminder.body), Effects(activation, id_)
-        effects.check = check
+        check = effects.check = Check(entry.key, entry.version)
         if reminder.every_s is None:
             effects.writes[check.key] = None
         else:  # Skip the periods that were missed.
@@ -139,10 +154,8 @@ class Reminders:
             due, sealed = reminder.due + max(1, periods) * reminder.every_s, activation.seal(body)
             following = replace(reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="")
             effects.set_reminder(check.key, following)
-        method, arguments = host.method_of(reminder.target), host.decoder(reminder.target)(body)
-        await activation.run_own(
-            Turn(activation, method, arguments, id_, first=False, keyed=True, effects=effects), reminder.seen
-        )
+        method, arguments = await host.read_call(reminder.path, reminder.target, body)
+        return Turn(activation, method, arguments, id_, first=False, effects=effects)
 
     async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:
         host, failures = self._host, reminder.failures + 1
@@ -156,3 +169,7 @@ class Reminders:
         failed = replace(reminder, failures=failures, retry_at=host.clock.time() + pause_s, error=kind)
         await self._partition.owner.commit(Commit((Put(check.key, encode(failed)),), (), (check,)))
         self.expect(check.key, 0.0)
+
+
+def _is_intent(entry: Entry) -> bool:
+    return entry.key.endswith(f"/{UNFINISHED}")

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..errors import CoterieError, InvalidArgument, LeaseLost, Outcome, TooLarge
+from ..errors import CoterieError, InvalidArgument, LeaseLost, TooLarge
 from ..ports.store import ABSENT, Check, Commit, Put, validate_key
 from ..sharding.groups import Replaced
-from .records import Moved
+from .records import Interrupted
 from .turns import Turn
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ class Saver:
         for batch in self._batches:
             for waiter in batch.waiters:
                 if not waiter.done():
-                    waiter.set_exception(final or Moved(why, outcome=Outcome.UNKNOWN))
+                    waiter.set_exception(final or Interrupted(why))
 
     async def _commit(self, batch: _Batch) -> None:
         batch.sent = True
@@ -132,7 +132,8 @@ class Saver:
         for turn, reply in batch.turns:
             if reply is not None:
                 key = host.spec.keys.replies + turn.id
-                puts.append(Put(key, reply, await host.retention[turn.keyed].lease()))
+                retention = host.long_retention if turn.digest else host.short_retention
+                puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))
             if turn.effects is not None:
                 effects.append(turn.effects)

@@ -50,6 +50,8 @@ class ActorOptions(TypedDict, total=False):
     """How many actors of this type a node keeps in memory. Default: 100,000."""
     reminder_timeout_s: float
     """How long a reminder or a timer may take. Default: 60."""
+    recovery_attempts: int
+    """How often the actor tries to finish a message that was interrupted after an effect. Default: 20."""
     policy: Policy
     """As for a service."""
     allow: Who
@@ -88,6 +90,7 @@ class ActorSpec:
         self.mailbox: int = options.get("mailbox", 1000)
         self.max_active: int = options.get("max_active", 100_000)
         self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
+        self.recovery_attempts: int = options.get("recovery_attempts", 20)
         self.per_tenant: bool = options.get("per_tenant", False)
         self.hooks: set[str] = {name for name in _HOOKS if getattr(cls, name) is not getattr(Actor, name)}
         self._methods: dict[str, Method] = {}
@@ -215,7 +218,7 @@ def _check_options(options: ActorOptions) -> None:
             raise InvalidConfiguration(
                 f"@app.actor has no option {name!r}", hint=f"it has: {', '.join(known)}"
             )
-        is_limit = name in {"idle_s", "mailbox", "max_active", "reminder_timeout_s"}
+        is_limit = name in {"idle_s", "mailbox", "max_active", "reminder_timeout_s", "recovery_attempts"}
         if is_limit and not (isinstance(value, int | float) and 0 < value < math.inf):
             raise InvalidConfiguration(f"{name} of an actor must be a number above 0, not {value!r}")
 

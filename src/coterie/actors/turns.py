@@ -13,11 +13,13 @@ from ..context import CURRENT, save_session
 from ..errors import InvalidArgument
 from ..ports.store import Check
 from ..runtime import Execution, Journal, Step
+from ..services.remote import with_defaults
 from .records import Reminder, derived_id, encode
 
 if TYPE_CHECKING:
     from ..state.transactions import Publishable
     from .activation import Activation
+    from .recovery import Intent
     from .spec import Method
 
 __all__ = ["Effects", "Timer", "Turn", "effects_of"]
@@ -47,12 +49,14 @@ class Turn(msgspec.Struct, eq=False, gc=False):
     """The labels of the turns that wait for this one, outermost first."""
     first: bool = True
     """Whether this is the first attempt, so that there are no records to look for."""
-    keyed: bool = False
-    """Whether a duplicate may come long after the call, so that records are kept for `replies_s`."""
     replies: bool = False
     """Whether the reply is recorded."""
+    digest: bytes = b""
+    """Of the arguments, if the message has an idempotency key. Its reply is then kept for `replies_s`."""
+    intent: Intent | None = None
     effects: Effects | None = None
     execution: Execution | None = None
+    calls: dict[str, int] | None = None
     running: bool = False
     changed: bool = False
     """Whether it has changed the state."""
@@ -66,13 +70,29 @@ class Turn(msgspec.Struct, eq=False, gc=False):
         """Its name for people, a space, and its id."""
         return f"{self.activation.name}.{self.method.name} {self.id}"
 
+    @property
+    def must_record(self) -> bool:
+        """Whether `record` has anything to do."""
+        return self.running and self.intent is not None and not self.intent.recorded
+
+    async def record(self) -> None:
+        """Make sure that this turn will be finished. Call it before changing anything outside the actor."""
+        if self.must_record and self.intent is not None:
+            await self.intent.record(self.id)
+
     async def step(self, name: str) -> Step:
         """Return the next step."""
+        await self.record()
         return await self._open().step(name)
 
     def key(self, target: str) -> str:
-        """Return the idempotency key for the next call to `target`."""
-        return self._open().key(target)
+        """Return the idempotency key for the next call to `target`.
+
+        Calls are counted by target, so their order may differ in the next attempt, as that of a set does.
+        """
+        calls = self.calls = self.calls or {}
+        calls[target] = calls.get(target, 0) + 1
+        return derived_id(self.id, target, calls[target])
 
     def _open(self) -> Execution:
         if self.execution is None:
@@ -81,7 +101,7 @@ class Turn(msgspec.Struct, eq=False, gc=False):
                 host.store,
                 f"{host.spec.keys.steps}{self.id}/",
                 owner=activation.partition.owner,
-                lease=host.retention[self.keyed].lease,
+                lease=host.long_retention.lease,
                 new=self.first,
                 payloads=host.runtime.results,
             )
@@ -112,6 +132,7 @@ class Effects:
         _check_times(after_s, every_s)
         activation, method = self._activation, self._method(function)
         target, body = method.spec.encode_call(args, {})
+        target = with_defaults(target, args) if "#" in target else target  # Only objects have fields.
         try:
             activation.host.decoder(target)(body)
         except UNREADABLE as error:

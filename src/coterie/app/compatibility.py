@@ -78,9 +78,7 @@ def _services(old: App, new: App) -> Iterator[Change]:
         reason = "old callers still need it: first release a version that does not call it, then remove it"
         yield Change(Verdict.TWO_STEPS, name, reason)
     for name in after.keys() - before.keys():
-        yield Change(
-            Verdict.COMPATIBLE, name, _addition(after[name], "it is new: calls go to the nodes that have it")
-        )
+        yield Change(Verdict.COMPATIBLE, name, "it is new: calls go to the nodes that have it")
     for name in before.keys() & after.keys():
         yield from _method(before[name], after[name])
 
@@ -112,13 +110,6 @@ def _method(old: MethodSpec, new: MethodSpec) -> Iterator[Change]:
     yield from _type(f"the result of {new.target}", old.result.info, new.result.info)
 
 
-def _addition(method: MethodSpec, reason: str) -> str:
-    """Return `reason` for a service. A call to an actor cannot choose its node."""
-    if method.parameters and method.parameters[0].name == "actor_key":
-        return "it is new: actors on old nodes refuse it, so do not use it until all nodes are upgraded"
-    return reason
-
-
 def _parameter(
     method: MethodSpec, name: str, old: ParameterSpec | None, new: ParameterSpec | None
 ) -> Iterator[Change]:
@@ -130,7 +121,7 @@ def _parameter(
         reason = "old callers do not give it: first release it with a default, then remove the default"
         yield Change(Verdict.TWO_STEPS, what, reason)
     elif old is None:
-        reason = _addition(method, "it is new: calls that give it go to the nodes that know it")
+        reason = "it is new: calls that give it go to the nodes that know it"
         yield Change(Verdict.COMPATIBLE, what, reason)
     elif new.required and not old.required:
         reason = "old callers may leave it out: first release a version that always gives it"

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from ..codec import record_decoder
-from ..context import CURRENT
+from ..context import CURRENT, Call
 from ..errors import Diverged
 from ..ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from .reading import read_all
@@ -34,7 +34,9 @@ __all__ = [
     "Record",
     "SelfRecording",
     "Step",
+    "before_effect",
     "current_step",
+    "must_record",
     "read_record",
 ]
 
@@ -255,6 +257,17 @@ class Step:
         record = Record(self._record.name, result, self._record.detail, global_id)
         put = await self._journal.put(self._key, record)
         return msgspec.structs.replace(commit, puts=(*commit.puts, put))
+
+
+def must_record(here: Call) -> bool:
+    """Return whether the execution of `here` must record itself before its first effect, as an actor does."""
+    return getattr(here.execution, "must_record", False)
+
+
+async def before_effect(here: Call) -> None:
+    """Call this before an effect that is not a step, such as a call with an idempotency key."""
+    if must_record(here):
+        await here.execution.record()
 
 
 async def current_step(name: str) -> Step | None:

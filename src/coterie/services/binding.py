@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ from ..ports.entropy import Entropy
 from ..ports.wire import Failure
 from ..resilience.stepping import within
 from ..runtime import Channels, Execution
+from ..runtime.execution import before_effect, must_record
 from .dispatch import Dispatcher
 from .outcomes import too_late
 from .plans import MethodPlan, Plans
@@ -26,6 +27,9 @@ from .remote import FAIR_S, Directory, Pending, Remote
 from .spec import MethodSpec, ServiceSpec
 
 __all__ = ["Directory", "ServiceBinding", "callee"]
+
+Send = Callable[[MethodPlan, tuple[Any, ...], dict[str, Any], Call, float], Coroutine[Any, Any, Any]]
+"""Makes a call, given its plan, its arguments by position and by name, its caller and its deadline."""
 
 
 class ServiceBinding:
@@ -50,6 +54,8 @@ class ServiceBinding:
     ) -> None:
         self.spec = spec
         self._dispatcher: Dispatcher | None = None
+        self.send: Send = self._admitted
+        """Makes a call that the policy has admitted."""
         self._directory = directory
         self._channels = channels
         self._errors = errors
@@ -66,7 +72,7 @@ class ServiceBinding:
     @property
     def local(self) -> bool:
         """Whether calls are answered in this process."""
-        return self._dispatcher is not None
+        return self._dispatcher is not None and self.send == self._admitted
 
     def tripped(self) -> list[tuple[str, str, str]]:
         """Return the method, address and state of each breaker that is not closed."""
@@ -77,6 +83,12 @@ class ServiceBinding:
         self._dispatcher = dispatcher
         for plan in self.plans.values():
             plan.managed = True
+
+    def delegate(self, send: Send) -> None:
+        """Let `send` make the calls that the policy admits. It chooses the node, and makes retries safe."""
+        self.send = send
+        for plan in self.plans.values():
+            plan.managed, plan.idempotent, plan.hedging = True, True, None
 
     async def call(  # noqa: C901, PLR0912 - each function call would make every call slower
         self,
@@ -101,7 +113,8 @@ class ServiceBinding:
                 if timeout_s <= 0:
                     raise too_late(method, Outcome.NOT_APPLIED)
             if plan.managed:
-                return await self._managed(plan, args, kwargs, here, now + timeout_s)
+                send = self.send if plan.throttle is None else self._throttled
+                return await send(plan, args, kwargs, here, now + timeout_s)
         else:
             timeout_s = min(until - now, plan.attempt_timeout_s)
             if timeout_s <= 0:
@@ -175,13 +188,11 @@ class ServiceBinding:
             plan, sent, metadata, deadline=deadline, until=until, key=key, values=values, session=here.session
         )
 
-    def _managed(
+    def _throttled(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
     ) -> Coroutine[Any, Any, Any]:
-        """Make a call of a plan that is `managed`."""
-        if plan.throttle is None:
-            return self._admitted(plan, args, kwargs, here, deadline)
-        work = partial(self._admitted, plan, args, kwargs, here, deadline)
+        assert plan.throttle is not None  # noqa: S101 - the caller has looked
+        work = partial(self.send, plan, args, kwargs, here, deadline)
         return plan.throttle.run(work, priority=plan.priority, until=deadline)
 
     def _admitted(
@@ -189,6 +200,8 @@ class ServiceBinding:
     ) -> Coroutine[Any, Any, Any]:
         """Make a call that has passed the throttle of its policy."""
         method = plan.method
+        if method.keeps_replies and must_record(here):
+            return self._once_recorded(plan, args, kwargs, here, deadline)
         if self._dispatcher is not None:
             return self._call_here(plan, method.encode_call(args, kwargs), here, deadline)
         if plan.simple:
@@ -198,6 +211,13 @@ class ServiceBinding:
         if method.keeps_replies:
             metadata = _keyed(metadata, _key_for(method, here) or self._entropy.identifier())
         return self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
+
+    async def _once_recorded(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
+    ) -> Any:
+        """Make a call for an actor, which records its message before the first effect."""
+        await before_effect(here)
+        return await self._admitted(plan, args, kwargs, here, deadline)
 
     async def stream(
         self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call

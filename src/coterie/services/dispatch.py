@@ -32,7 +32,7 @@ from ..telemetry import LATENCY_BUCKETS_S, Family
 from ..telemetry.logs import logged_as
 from .admission import Admissions
 from .ledger import ReplyLedger
-from .outcomes import StreamCutoff, correct_outcome, log_undeclared, too_late
+from .outcomes import Redirect, StreamCutoff, correct_outcome, log_undeclared, too_late
 from .registry import ErrorRegistry
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import MethodStatistics, call_families
@@ -188,6 +188,8 @@ class Dispatcher:
             if hosted.keeps_replies and here.metadata is not None:
                 return finish(await self._run_once(hosted, arguments, here.metadata))
             return finish(await hosted.call(*arguments))
+        except Redirect:
+            raise
         except Exception as error:
             correct_outcome(error, self._errors, here)
             log_undeclared(error, self._errors, hosted.spec.target, here)

@@ -15,10 +15,16 @@ from ..telemetry.logs import mark_logged
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
-__all__ = ["StreamCutoff", "correct_outcome", "log_undeclared", "too_late"]
+__all__ = ["Redirect", "StreamCutoff", "correct_outcome", "log_undeclared", "too_late"]
 
 _log = logging.getLogger("coterie.services")
 _OURS = __name__.partition(".")[0] + "."
+
+
+class Redirect(Unavailable):
+    """The call belongs elsewhere, and the client resends it. Traces and metrics show no error for that."""
+
+    default_outcome = Outcome.NOT_APPLIED
 
 
 class StreamCutoff:

@@ -40,6 +40,7 @@ class MethodPlan:
         "attempt_timeout_s",
         "budget",
         "hedging",
+        "idempotent",
         "key_at",
         "late",
         "managed",
@@ -62,6 +63,8 @@ class MethodPlan:
         self.timeout_s: float = timeout_s or policy.timeout_s or _LONGEST_S
         self.attempt_timeout_s: float = policy.attempt_timeout_s or _LONGEST_S
         self.retry: Retry | None = policy.retry
+        self.idempotent: bool = method.idempotent
+        """Whether an attempt with an unknown outcome may be repeated."""
         self.late: Callable[[], DeadlineExceeded] = partial(too_late, method, Outcome.UNKNOWN)
         self.budget: RetryBudget = RetryBudget()
         self.throttle: Throttle | None = None

@@ -34,7 +34,7 @@ from .routing import Peer, Router
 if TYPE_CHECKING:
     from ..runtime.sessions import Session
 
-__all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer"]
+__all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "with_defaults"]
 
 FAIR_S = 0.1
 """If an attempt with a timeout below this is not answered in time, that is no fault of the endpoint."""
@@ -120,6 +120,23 @@ class Pending:
         """Note that an attempt was made and another one follows."""
         self.retry += 1
         self.metadata = _marked(self.metadata, self.retry)
+
+    def allow_unknown_defaults(self, refusal: Failure) -> bool:
+        """Let nodes ignore unknown fields that have their default. Return whether that may end `refusal`."""
+        values, self.values = self.values, ()
+        if refusal.code != NotFound.code or (target := with_defaults(self.target, values)) == self.target:
+            return False
+        self.target = target
+        self.tried.clear()
+        return True
+
+
+def with_defaults(target: str, values: tuple[Any, ...]) -> str:
+    """Add to `target` the fields of `values` that have their default. An older version may ignore those."""
+    with suppress(*UNENCODABLE):  # A value is not of its declared type, so there is no description of it.
+        if values and (names := fields_with_defaults(values)):
+            return f"{target}?{','.join(names)}"
+    return target
 
 
 class Remote:
@@ -264,7 +281,7 @@ class Remote:
 
     def after(self, call: Pending, peer: Peer, error: Exception) -> float:
         """Return how long to wait before the next attempt after one that failed; or raise its error."""
-        method = call.plan.method
+        idempotent = call.plan.idempotent
         if isinstance(error, Failure):
             if error.refused and self._ask_another(call, peer, error):
                 return 0.0
@@ -272,11 +289,11 @@ class Remote:
             # caller to come back.
             answer = self._errors.from_failure(error)
             asked_back = isinstance(answer, CoterieError) and answer.retry_after_s is not None
-            pause_s = self._retry_after_s(call, peer, answer) if method.idempotent or asked_back else None
+            pause_s = self._retry_after_s(call, peer, answer) if idempotent or asked_back else None
             if pause_s is None:
                 raise answer from None
             return pause_s
-        if isinstance(error, Unavailable) and not (method.idempotent and error.outcome is Outcome.UNKNOWN):
+        if isinstance(error, Unavailable) and not (idempotent and error.outcome is Outcome.UNKNOWN):
             self.give_up_or_retry(call, peer, error)
             return 0.0
         pause_s = self._retry_after_s(call, peer, error)
@@ -294,18 +311,7 @@ class Remote:
         call.count_attempt()
         if len({*call.tried, *self.too_old(call.metadata)}) < len(call.plan.router.endpoints):
             return True
-        values, call.values = call.values, ()
-        if not values or refusal.code != NotFound.code:
-            return False
-        try:
-            names = fields_with_defaults(values)
-        except UNENCODABLE:
-            return False  # A value is not of its declared type, so there is no description of it.
-        if not names:
-            return False
-        call.target = f"{call.target}?{','.join(names)}"
-        call.tried.clear()
-        return True
+        return call.allow_unknown_defaults(refusal)
 
     @staticmethod
     def give_up_or_retry(call: Pending, peer: Peer, error: Unavailable) -> None:
@@ -332,7 +338,7 @@ class Remote:
         pause_s = plan.retry.decide(
             error,
             call.attempt,
-            idempotent=plan.method.idempotent,
+            idempotent=plan.idempotent,
             budget=plan.budget,
             now=self._time(),
             until=call.deadline,

@@ -229,14 +229,14 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
         return read_known
 
+    def given(self, arguments: tuple[Any, ...]) -> dict[str, Any]:
+        """Return the arguments by name, without those that have their default."""
+        pairs = zip(self.parameters, arguments, strict=True)
+        return {each.name: value for each, value in pairs if each.required or value != each.default}
+
     def digest(self, arguments: tuple[Any, ...]) -> bytes:
         """Return a digest that is the same for equal arguments, also in a version with more parameters."""
-        given = {
-            parameter.name: value
-            for parameter, value in zip(self.parameters, arguments, strict=True)
-            if parameter.required or value != parameter.default
-        }
-        return hashlib.blake2b(canonical(given), digest_size=DIGEST_BYTES).digest()
+        return hashlib.blake2b(canonical(self.given(arguments)), digest_size=DIGEST_BYTES).digest()
 
     def decode_result(self, body: Buffer) -> Any:
         """Return the result, or the item of a stream, in `body`; raise `RemoteError` if its type is wrong."""

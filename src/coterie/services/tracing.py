@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from ..context import CURRENT, Call, Metadata
 from ..telemetry.spans import Attributes, SpanKind
 from ..telemetry.tracing import UNTRACED, Span, Tracer, describe, outgoing
+from .outcomes import Redirect
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
@@ -97,8 +98,10 @@ class ServerSpans:
         span = here.span = self._tracer.resume(
             name, kind, _attributes(name), metadata.traceparent, metadata.tracestate
         )
-        if span is not None and metadata.retry:
-            span.set({"coterie.attempt": metadata.retry + 1})
+        if span is not None:
+            span.expected = (Redirect,)
+            if metadata.retry:
+                span.set({"coterie.attempt": metadata.retry + 1})
         return span
 
     def failure(self, error: Exception) -> str:

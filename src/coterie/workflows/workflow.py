@@ -17,6 +17,7 @@ from ..codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_f
 from ..context import current, load_session, note_failure
 from ..errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
 from ..runtime import Execution, checked_function, checked_name, current_step
+from ..runtime.execution import before_effect
 from ..runtime.tenancy import tenant_prefix
 from .body import Stuck
 from .history import fork, terminate
@@ -286,6 +287,7 @@ class Workflow(Generic[P, R]):
         if (prefix := self.id_prefix()) and options.key:
             options = msgspec.structs.replace(options, key=prefix + options.key)
         id_ = prefix + (id_ or runs.entropy.identifier())
+        await before_effect(here)
         id_ = await _acting(runs.start(self, id_, arguments, recognized, options))
         return Handle(self, id_.removeprefix(prefix))
 

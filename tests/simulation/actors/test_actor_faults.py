@@ -1,26 +1,24 @@
 """A message takes effect once, whatever happens to any commit. Each safeguard has a mutant."""
 
 import asyncio
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
 from actor_kit import ActorCluster, Notes, Pads, host_of, virtual
 from mutation import fails_with_mutant
 from test_actor_messages import outcomes
-from virtual import Fault, until
+from virtual import Fault
 
-from coterie import Actor, App, CoterieError, NotFound, Outcome, Unavailable, deadline, step
+from coterie import Actor, App, CoterieError, Outcome, Unavailable, deadline, step
 from coterie.actors.activation import Activation
-from coterie.actors.client import ActorBinding
+from coterie.actors.client import ActorRemote
 from coterie.actors.host import Partition
 from coterie.actors.records import partition_of
 from coterie.actors.saving import Saver
-from coterie.app.compatibility import compare
 from coterie.sharding.groups import Ownership
 
-COMMITS = 6
-"""A step, the other actor and this one: for the message, and again for its reminder."""
+COMMITS = 8
+"""The intent, a step, the other actor and this one: for the message, and again for its reminder."""
 
 
 @virtual
@@ -29,7 +27,7 @@ async def fault_at(number: int, fault: Fault) -> None:
         a, b, commits = c.key_on(1), c.key_on(2), []
 
         def choose(write: str) -> Fault | None:
-            if "/map/" not in write:
+            if "/map/" not in write and "/reminder/" not in write:
                 return None
             commits.append(write)
             return fault if len(commits) == number else None
@@ -52,7 +50,7 @@ def test_a_fault_at_every_commit(fault: Fault) -> None:
 
 
 def a_nested_call_is_not_repeated() -> None:
-    fault_at(3, ("late", 0.5))
+    fault_at(4, ("late", 0.5))
 
 
 @virtual
@@ -65,7 +63,7 @@ async def a_lost_answer_is_looked_up() -> None:
 @virtual
 async def a_delayed_first_attempt_has_no_effect() -> None:
     async with Pads() as c:
-        c.nodes[0].runtime.bindings[c.app.services["Pad"]]._new_id = lambda: "the same"
+        c.nodes[0].runtime.bindings[c.app.services["Pad"]].send.__self__._new_id = lambda: "the same"
         assert [await c.pad("a").add("x") for _ in range(2)] == [["x"], ["x"]]
 
 
@@ -127,8 +125,8 @@ async def unsaved_state_does_not_leak() -> None:
 @pytest.mark.parametrize(
     ("scenario", "function", "old", "new"),
     [
-        (a_nested_call_is_not_repeated, ActorBinding._metadata, "and execution is not None", "and False"),
-        (a_lost_answer_is_looked_up, Activation._prepare, "turn.first or not turn.replies", "True"),
+        (a_nested_call_is_not_repeated, ActorRemote._metadata, "and execution is not None", "and False"),
+        (a_lost_answer_is_looked_up, Activation._recorded, "not turn.replies", "True"),
         (a_delayed_first_attempt_has_no_effect, Saver._commit, "checks.append(Check(key, ABSENT))", "pass"),
         (a_write_behind_its_back_is_kept, Saver._commit, "Check(activation.stored, activation.version)", ""),
         (a_node_without_its_lease_answers_no_read, Partition.is_owned, "now < self._valid_until and ", ""),
@@ -240,55 +238,3 @@ async def test_events_and_workflows_reach_an_actor_once() -> None:
         await (await deposit.start()).result()
         await asyncio.sleep(10)
         assert {each.key: each.value async for each in app.maps["Sum"].scan()} == {"copy": 5, "source": 5}
-
-
-@dataclass
-class OldLine:
-    count: int = 0
-
-
-@dataclass
-class NewLine:
-    count: int = 0
-    note: str = ""
-
-
-class Old(Actor[OldLine]):
-    async def add(self, line: OldLine) -> None:
-        self.state.count += line.count
-
-
-class New(Actor[NewLine]):
-    async def add(self, line: NewLine) -> None:
-        self.state.count += line.count
-
-    async def annotate(self, note: str) -> None:
-        self.state.note = note
-        self.remind(self._shout, after_s=3)
-
-    async def _shout(self) -> None:
-        self.state.note += "!"
-
-
-@virtual
-async def test_an_old_version_keeps_the_fields_and_reminders_of_a_new_one() -> None:
-    old, new = App("lines"), App("lines")
-    old.actor(Old, name="Line")
-    new.actor(New, name="Line")
-    assert any("until all nodes" in change.reason for change in compare(old, new))
-    async with ActorCluster(new, 2) as c:
-        line = new.client(New).for_key(c.key_on(1))
-        await line.annotate("gift")
-        c.app = old
-        await c.kill(1)
-        await c.add()
-        await until(lambda: len(host_of(c.nodes[1]).partitions) == 32)
-        await asyncio.sleep(5)
-        for _ in range(2):
-            await line.add(NewLine(1))
-        assert line.key in host_of(c.nodes[1]).active
-        refused = await outcomes(line.add(NewLine(1, "would be lost")), line.annotate("x"))
-        assert {(type(each), each.outcome) for each in refused} == {(NotFound, Outcome.NOT_APPLIED)}
-        await c.nodes[1].drain()
-        await asyncio.sleep(20)
-        assert await new.maps["Line"].get(line.key) == NewLine(2, "gift!")

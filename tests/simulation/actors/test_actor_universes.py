@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow("src/coterie/actors", "src/coterie/sharding", "src
 
 TWO_OWNERS = """
 mutate(Host.activate, "partition_of(path))", "min(self.partitions, default=0))")
-mutate(ActorBinding.call, "partition_of(path)", "int(now * 1000) % 64")
+mutate(ActorRemote.send, "partition_of(path)", "int(deadline * 1000) % 64")
 """
 MUTANTS = {
     "answered from an older state": TWO_OWNERS,
@@ -32,7 +32,7 @@ Saver._commit = overwrite
 PROGRAM = """
 from mutation import mutate
 from coterie.actors.activation import Activation, Saver
-from coterie.actors.block import ActorBinding, Host
+from coterie.actors.block import ActorRemote, Host
 if not hasattr(Host, "mutated"):
     Host.mutated = exec({!r})
 """

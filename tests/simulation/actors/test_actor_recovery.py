@@ -1,0 +1,253 @@
+"""A message that has had an outside effect is finished before any other, even without its caller."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from actor_kit import ActorCluster, Refused, virtual
+from mutation import fails_with_mutant
+from test_actor_messages import outcomes
+from virtual import Fault
+
+from coterie import (
+    Actor,
+    App,
+    CoterieError,
+    Outcome,
+    Principal,
+    Unavailable,
+    acting_as,
+    deadline,
+    idempotency_key,
+    idempotent,
+    step,
+)
+from coterie.actors.activation import Activation
+from coterie.actors.recovery import Intent, unfinished_turn
+from coterie.actors.reminders import Reminders
+from coterie.actors.turns import Turn
+from coterie.admin import actors as admin
+from coterie.context import current
+
+ROUTES = ["actor", "map", "topic", "service", "workflow"]
+
+
+class Bank(ActorCluster):
+    """`pay` moves an account's whole balance by one of `ROUTES`. Then it waits a second, or fails."""
+
+    def __init__(self, nodes: int = 2, **options: Any) -> None:
+        app = App("bank")
+        app.error(Refused)
+        paid, payments = app.map("paid", int), app.topic("payments", int, partitions=1)
+        self.errors = errors = list[Exception]()
+        self.payers = payers = list[Principal | None]()
+
+        async def book(amount: int) -> None:
+            await paid.update("sum", lambda n: n + amount, default=0)
+
+        payments.subscribe(group="booking")(book)
+
+        @app.workflow
+        async def booking(amount: int) -> None:
+            await step(book, amount)
+
+        @app.service
+        class Books:
+            @idempotent
+            async def book(self, amount: int) -> None:
+                await book(amount)
+
+        routes = {
+            "map": book,
+            "topic": payments.publish,
+            "workflow": booking.start,
+            "service": app.client(Books).book,
+        }
+
+        @app.actor(**options)
+        class Account(Actor[int]):
+            async def deposit(self, amount: int) -> None:
+                self.state += amount
+
+            async def pay(self, route: str, to: str = "payee", pause_s: float = 0) -> None:
+                payers.append(current().principal)
+                await asyncio.sleep(pause_s)
+                amount, self.state = self.state, 0
+                await routes.get(route, account(to).deposit)(amount)
+                if errors:
+                    raise errors.pop()
+                await asyncio.sleep(1)
+
+            async def pay_later(self, route: str) -> None:
+                self.remind(self.pay, route, after_s=0)
+
+            async def share(self, keys: list[str]) -> None:
+                while keys:  # It changes its argument, and calls in another order after the error.
+                    await account(keys.pop(0 if errors else -1)).deposit(1)
+                    self.state -= 1
+                if errors:
+                    raise errors.pop()
+
+        self.account = account = app.client(Account).for_key
+        super().__init__(app, nodes)
+
+    async def __aenter__(self) -> Any:
+        await super().__aenter__()
+        self.ann = self.account(self.key_on(-1))
+        await self.ann.deposit(5)
+        return self
+
+    async def settled(self) -> tuple[int, int]:
+        """Return the balance of `ann` and all the money there is, without waking an actor."""
+        await asyncio.sleep(8)
+        assert not await admin.reminders(self.nodes[0].runtime)
+        total = sum([each.value for name in ("Account", "paid") async for each in self.app.maps[name].scan()])
+        return await self.app.maps["Account"].get(self.ann.key), total
+
+    async def crash_during(self, method: Any, *args: Any) -> None:
+        """Kill the node of `ann` after the effect. The caller does not try again."""
+        calling = asyncio.ensure_future(method(*args))
+        await asyncio.sleep(0.5)
+        self.frozen[self.nodes[-1].name] = asyncio.get_running_loop().time() + 0.1
+        calling.cancel()
+        await self.kill(len(self.nodes) - 1)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@virtual
+async def test_a_message_outlives_its_node_and_its_caller(route: str) -> None:
+    async with Bank() as c:
+        with acting_as(user := Principal("user", "ann")):
+            await c.crash_during(c.ann.pay, route)
+        assert await c.settled() == (0, 5)
+        assert c.payers == [user, user]
+
+
+@pytest.mark.parametrize("method", ["pay", "pay_later"])
+@virtual
+async def test_no_other_message_overtakes_it(method: str) -> None:
+    async with Bank() as c:
+        await c.crash_during(getattr(c.ann, method), "map")
+        await c.ann.deposit(2)
+        assert await c.settled() == (2, 7)
+
+
+@virtual
+async def impatient_caller(number: int, fault: Fault) -> None:
+    async with Bank() as c:
+        faults = iter([*[None] * number, fault])
+        c.fault = lambda write: next(faults, None) if "/map/" in write or "/reminder/" in write else None
+        with suppress(CoterieError), deadline(0.04):
+            await c.ann.pay("map")
+        assert (await c.settled())[1] == 5
+        assert not list(faults)
+
+
+@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
+@pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
+def test_a_fault_at_every_commit_of_a_message_whose_deadline_passes(fault: Fault) -> None:
+    for number in range(4):  # The intent, the effect, the count of attempts, the state.
+        impatient_caller(number, fault)
+
+
+@virtual
+async def test_it_is_finished_after_an_outage_unless_its_journal_has_expired() -> None:
+    for outage_s, expected in ((3600, (0, 5)), (2 * 86400, (5, 10))):
+        async with Bank(1) as c:
+            await c.crash_during(c.ann.pay, "actor")
+            await asyncio.sleep(outage_s)
+            await c.add()
+            assert await c.settled() == expected
+
+
+@virtual
+async def test_a_duplicate_gets_the_reply_of_the_finished_message() -> None:
+    async with Bank() as c:
+        c.errors.append(Unavailable("down"))
+        with idempotency_key("k"):
+            assert await outcomes(c.ann.share(["x", "y"])) == [None]
+        assert await c.settled() == (3, 5)
+
+
+@virtual
+async def test_an_error_of_the_program_ends_the_message() -> None:
+    async with Bank() as c:
+        c.errors.append(Refused())
+        with pytest.raises(Refused):
+            await c.ann.pay("map")
+        assert (await c.settled(), len(c.payers)) == ((5, 10), 1)
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
+@virtual
+async def test_a_message_that_keeps_failing_is_reported_and_then_given_up(
+    cancelled: bool, caplog: Any
+) -> None:
+    async with Bank(recovery_attempts=5) as c:
+        c.errors += [Unavailable("down", outcome=Outcome.NOT_APPLIED) for _ in range(99)]
+        with deadline(1):
+            [error] = await outcomes(c.ann.pay("map"))
+        assert error.outcome is Outcome.UNKNOWN
+        await asyncio.sleep(1)
+        [failing] = await admin.reminders(c.nodes[0].runtime, failing=True)
+        if cancelled:
+            await admin.cancel_reminder(c.nodes[0].runtime, "Account", c.ann.key, failing.name)
+        await c.settled()
+        assert ("gives up on Account.pay(route) after 5 attempts" in caplog.text) is not cancelled
+        await c.ann.deposit(1)
+
+
+@virtual
+async def test_a_call_that_took_effect_is_not_refused_as_a_deadlock() -> None:
+    async with Bank() as c:
+        for n in range(2):  # The names decide which call of a cycle is refused.
+            bob = c.account("az"[n])
+            with deadline(0.9):
+                paying = asyncio.ensure_future(c.ann.pay("actor", bob.key))
+            await asyncio.sleep(0.5)
+            await outcomes(paying, bob.pay("actor", c.ann.key, 0.5))
+            assert (await c.settled())[1] == 5
+            await bob.pay("actor", c.ann.key)
+
+
+@pytest.mark.slow("src/coterie/actors")
+@pytest.mark.parametrize(
+    ("test", "args", "function", "old", "new"),
+    [
+        (test_a_message_outlives_its_node_and_its_caller, ["map"], Turn.step, "await self.record()", "pass"),
+        (
+            test_a_message_outlives_its_node_and_its_caller,
+            ["map"],
+            Reminders._scan,
+            "_is_intent(entry)",
+            "False",
+        ),
+        (test_no_other_message_overtakes_it, ["pay"], Activation._activate, "self.turn = unfinished", "pass"),
+        (impatient_caller, [3, ("slow", 0)], Intent.survives, "self.sent and", "False and"),
+        (
+            test_it_is_finished_after_an_outage_unless_its_journal_has_expired,
+            [],
+            unfinished_turn,
+            "host.journal_s",
+            "1e9",
+        ),
+        (
+            test_a_duplicate_gets_the_reply_of_the_finished_message,
+            [],
+            Turn.key,
+            "calls[target])",
+            "len(calls))",
+        ),
+        (
+            test_a_call_that_took_effect_is_not_refused_as_a_deadlock,
+            [],
+            Activation._queue,
+            "await self._recorded(turn)",
+            "None",
+        ),
+    ],
+)
+def test_each_safeguard_is_needed(test: Any, args: Any, function: Any, old: str, new: str) -> None:
+    with fails_with_mutant(function, old, new):
+        test(*args)
