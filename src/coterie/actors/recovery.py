@@ -90,6 +90,8 @@ class Intent:
 
     def survives(self, error: BaseException) -> bool:
         """Return whether the turn must run again after `error`, rather than end with it."""
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self.survives, error.exceptions))
         transient = isinstance(error, _TRANSIENT) and not self._activation.host.errors.find(error)
         return self.sent and (transient or not self.recorded)
 

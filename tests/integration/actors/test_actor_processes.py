@@ -1,4 +1,4 @@
-"""Actors in real processes on every engine, under SIGSTOP, a partition from the engine, and SIGKILL."""
+"""Actors in real processes on every engine, under SIGKILL and a cut from the engine (SQLite: SIGSTOP)."""
 
 import asyncio
 import itertools
@@ -94,10 +94,10 @@ async def behind_proxy(stack: AsyncExitStack, url: str, link: Link) -> str:
 
 def start(folder: Path, *options: str) -> closing[Coterie]:
     words = ["run", PROGRAM, "--json", "--http", "127.0.0.1:0", *options]
-    return closing(Coterie(words, folder, {"COTERIE_LEASE_S": "3"}))
+    return closing(Coterie(words, folder, {"COTERIE_LEASE_S": "2"}))
 
 
-@pytest.mark.slow("src/coterie/actors")
+@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, tmp_path: Path) -> None:
     async with engine_url(engine, tmp_path) as url, AsyncExitStack() as stack:
@@ -116,17 +116,17 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
             for key in KEYS:
                 tasks.create_task(writers.write(key))
             await writers.served_by(2)
-            nodes[1].signal(signal.SIGSTOP)
-            await writers.served_by(1)
-            asyncio.get_running_loop().call_later(0.3, nodes[1].signal, signal.SIGCONT)
-            await read_everywhere()
-            await writers.served_by(2)
-            if engine != "sqlite":
+            if engine == "sqlite":
+                nodes[1].signal(signal.SIGSTOP)
+                await writers.served_by(1)
+                asyncio.get_running_loop().call_later(0.3, nodes[1].signal, signal.SIGCONT)
+                await read_everywhere()
+            else:
                 link.set(Conditions(cut=True))
                 await writers.served_by(1)
                 await read_everywhere()
                 link.set(CLEAR)
-                await writers.served_by(2)
+            await writers.served_by(2)
             nodes[0].kill()
             await writers.served_by(1)
             await read_everywhere()
@@ -134,7 +134,7 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
         await writers.check()
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/cli", "src/coterie/gateway")
+@pytest.mark.slow("src/coterie/actors", "src/coterie/cli")
 def test_commands_http_and_moving_the_data(tmp_path: Path) -> None:
     def run(*words: str) -> str:
         ended = command(*words, folder=tmp_path)

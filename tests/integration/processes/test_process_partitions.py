@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import os
 import random
-import subprocess
 import threading
 import time
 from collections import Counter
@@ -21,66 +20,20 @@ from typing import Any
 import httpx
 import pytest
 from process_harness import Coterie, eventually
+from process_lab import NODES, SECRET, Lab, running
 
 from coterie import Outcome, Unavailable
 from coterie.testing.history import Recorder, check
-from coterie.testing.lab import find, linux
-from coterie.testing.lab.namespaces import Namespaces, find_obstacle
 
 pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt", "src/coterie/runtime")
 
 PROGRAM = str(Path(__file__).with_name("process_forum.py"))
-SECRET = "the-secret-of-this-cluster"
-NODES, KEYS, SETS = "abc", "xyz", ("everywhere", "two")
-
-
-class Lab:
-    """The hosts, and the faults that hit them."""
-
-    def __init__(self, start: Callable[..., Coterie]) -> None:
-        self.network = Namespaces([*NODES, "engine", "client"])
-        self.nodes: dict[str, Coterie] = {}
-        self._start = start
-
-    def run(self, *names: str) -> None:
-        environment = {
-            "COTERIE_CLUSTER_KEY": SECRET,
-            "COTERIE_HTTP_TOKEN": SECRET,
-            "COTERIE_ENGINE": f"redis://:{SECRET}@{self.network.address('engine')}",
-            "COTERIE_LEASE_S": "3",
-        }
-        for name in names:
-            words = f"--json --name {name} --data {name} --listen 0.0.0.0:7400 --http 0.0.0.0:80"
-            with linux.entered(self.network.of(name)):
-                self.nodes[name] = self._start("run", PROGRAM, *words.split(), environment=environment)
-        for name in names:
-            self.nodes[name].wait_event("ready")
-
-    def isolate(self, name: str) -> None:
-        others = [each for each in (*NODES, "engine") if each != name]
-        self.network.apply([pair for other in others for pair in ((name, other), (other, name))], {})
-
-    def heal(self) -> None:
-        self.network.apply([], {})
+KEYS, SETS = "xyz", ("everywhere", "two")
 
 
 @pytest.fixture
 def lab(start: Callable[..., Coterie], tmp_path: Path) -> Iterator[Lab]:
-    if reason := find_obstacle():
-        pytest.skip(f"no network namespaces: {reason}")
-    lab, redis = Lab(start), find("redis")
-    words = [redis.path, "--requirepass", SECRET, "--appendonly", "yes", "--appendfsync", "always"]
-    with linux.entered(lab.network.of("engine")):
-        server = subprocess.Popen(words, cwd=tmp_path, stdout=subprocess.PIPE, env=redis.environment())
-    with server, linux.entered(lab.network.of("client")):
-        try:
-            assert any(b"Ready to accept" in line for line in server.stdout or ())
-            lab.run(*NODES)
-            yield lab
-        finally:
-            for node in lab.nodes.values():
-                node.kill()
-            server.kill()
+    yield from running(PROGRAM, start, tmp_path)
 
 
 class Users:

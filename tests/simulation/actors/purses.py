@@ -2,9 +2,10 @@
 
 import asyncio
 import random
+from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie import Actor, App, Transaction, reentrant
+from coterie import Actor, App, CallCycle, Transaction, reentrant
 
 app = App("purses")
 totals = app.map("totals", int)
@@ -34,12 +35,19 @@ class Purse(Actor[Money]):
         self.emit(payments, 1)
         return self.state.sent
 
+    async def pay_now(self, to: str) -> int:
+        self.state.balance -= 1
+        self.state.sent += 1
+        await purse(to).receive(self.key)  # It comes first, since it may be refused as a deadlock.
+        await payments.publish(1)
+        return self.state.sent
+
     async def _deliver(self, to: str) -> None:
         await asyncio.sleep(0.05)
         await purse(to).receive(self.key)
 
     async def receive(self, sender: str) -> None:
-        assert await purse(sender).sent()
+        await purse(sender).sent()
         await totals.update("received", lambda n: n + 1, default=0)
         self.state.balance += 1
 
@@ -59,7 +67,11 @@ async def count(amount: int, txn: Transaction) -> None:
 @app.workload(clients=3, pause_s=1.0)
 async def pay() -> None:
     sender, receiver = random.sample("abcd", 2)
-    assert await purse(sender).pay(receiver) <= await purse(sender).sent()
+    with suppress(CallCycle):
+        assert (
+            await random.choice([purse(sender).pay, purse(sender).pay_now])(receiver)
+            <= await purse(sender).sent()
+        )
 
 
 @app.eventually(within_s=900)

@@ -138,7 +138,10 @@ class _Store:
             self._cluster.write(self._node, what, apply) if self._cluster.block in what else apply()
         )
 
-    async def watch(self, prefix: str) -> Any:
+    def watch(self, prefix: str) -> Any:
+        return self._inner.watch(prefix) if "/reply/" in prefix else self._delayed_watch(prefix)
+
+    async def _delayed_watch(self, prefix: str) -> Any:
         async with self._inner.watch(prefix) as batches:
             async for batch in batches:
                 await self._thaw()
