@@ -8,7 +8,13 @@ updates a map, and `idempotent` also makes a retry safe, as an actor does. Each 
 in `one hot key`. `activation`: each call goes to an actor that has a saved state and is not in memory.
 Growth with nodes shows only on a machine with a core for each process.
 
-docs/actors.md cites the figures that Dapr and Orleans publish.
+The rows marked `published` are not measured here. They come from other machines and workloads, and show only
+the order of magnitude:
+
+* Dapr 1.0 at a fixed rate, which is not its maximum, on Kubernetes nodes with 4 cores and mutual TLS:
+  https://docs.dapr.io/operations/performance-and-scalability/perf-actors-activation
+* Orleans on one server with 8 cores, by an old rule of thumb of its community:
+  https://github.com/OrleansContrib/DesignPatterns
 """
 
 from __future__ import annotations
@@ -33,6 +39,8 @@ __all__ = ["TITLE", "run"]
 
 TITLE = "Actors against plain services, over TCP and on SQLite"
 STORED = 20_000
+DAPR = "Dapr 1.0, published (fixed rate)", Sample(500, p99_ms=6.2)
+ORLEANS = "Orleans, published (rule of thumb)", Sample(10_000)
 Call = Callable[[str], Callable[[], Awaitable[object]]]
 """Returns the call for a key."""
 
@@ -117,11 +125,15 @@ def run(quick: bool = False) -> list[Row]:
         rows = []
         for (part, calls), in_flight in itertools.product((("write", WRITES), ("read", READS)), (1, 64)):
             goals = [Goal("actor", of=name, at_least=0.7) for name in calls if name != "actor"]
-            rows += compare(part, measure(calls, in_flight), in_flight=in_flight, goals=goals)
+            samples = measure(calls, in_flight)
+            if (part, in_flight) == ("read", 64):
+                samples[ORLEANS[0]] = [ORLEANS[1]] * rounds
+            rows += compare(part, samples, in_flight=in_flight, goals=goals)
         hot: dict[str, Call] = {"64 actors": WRITES["actor"], "one actor": lambda _: WRITES["actor"]("hot")}
         rows += compare("write, one hot key", measure(hot, 64), in_flight=64)
         keys = itertools.cycle([f"s{n}" for n in range(STORED)])
         cold = measure({"actor": lambda _: lambda: count.for_key(next(keys)).read()}, 64)
+        cold[DAPR[0]] = [DAPR[1]] * rounds
         rows += compare("activation", cold, in_flight=64, goals=[Goal("actor", at_least=10_000)])
         growth = {}
         for nodes in (1, 2, 4):

@@ -61,11 +61,8 @@ class Auction(Actor[Lot]):
         return self.state
 
     async def _close(self) -> None:
-        # Save the decision before acting on it. Otherwise a crash could leave a charge for an open auction.
         self.state.sold = True
-        self.remind(self._bill, after_s=0)
-
-    async def _bill(self) -> None:
+        # If the node crashes here, the next one finishes this before it accepts a bid.
         await app.client(Account).for_key(self.state.bidder).charge(self.state.price)
 
 

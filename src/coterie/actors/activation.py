@@ -47,6 +47,11 @@ _HOOK_S = 5.0
 class Activation:
     """One actor on the node that owns its partition."""
 
+    __slots__ = (
+        "_ended", "_newer", "_outdated", "_ready", "_state", "_timers", "actor", "host", "idle_s", "mailbox",
+        "messages", "partition", "path", "pending", "rate", "saved", "saver", "stored", "turn", "version",
+    )  # fmt: skip
+
     def __init__(self, host: Host, partition: Partition, path: str) -> None:
         self.host: Host = host
         self.partition: Partition = partition
@@ -126,8 +131,10 @@ class Activation:
             _join_chain(turn, here)
             turn.intent = turn.intent or Intent.of(turn, here)
         try:
-            reply = method.spec.result.encode(await method.call(actor, *turn.arguments))
-            state = self.host.encode_state(actor.state)
+            # CPython calls local variables faster than attributes, and much faster without `*`.
+            call, encode_reply, encode_state = method.call, method.spec.result.encode, self.host.encode_state
+            reply = encode_reply(await (call(actor, *turn.arguments) if turn.arguments else call(actor)))
+            state = encode_state(actor.state)
             if state != self._state or not turn.first or turn.effects or method.awaits:
                 self._stage(turn, state, reply)
         except BaseException as error:

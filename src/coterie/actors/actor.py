@@ -23,7 +23,8 @@ class Actor(Generic[S]):
     """An object with a key and durable state, which handles one message at a time.
 
     A message is a call of a public method. When the method returns, one commit saves the state, the reply,
-    the reminders and the emitted events. If it raises, none of its changes to these take effect.
+    the reminders and the emitted events. If it raises, none of its changes to these take effect. A message
+    that is interrupted after it has changed something outside the actor is finished before any other.
 
     Source: Bernstein et al., "Orleans: Distributed Virtual Actors for Programmability and Scalability", 2014.
     """

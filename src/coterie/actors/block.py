@@ -12,7 +12,7 @@ from typing import Any
 from ..background import Background, cancel_and_wait
 from ..codec import UNREADABLE
 from ..context import CURRENT, Call
-from ..errors import NotFound
+from ..errors import NotFound, Unsupported
 from ..membership import Event, EventKind, MembershipBlock
 from ..ports.store import Entry
 from ..ports.usage import Usage
@@ -20,6 +20,7 @@ from ..runtime import Block, Channels, Declarations, NodeConfig, Requirement, Ru
 from ..services import MethodSpec, ServiceBinding, ServiceBlock
 from ..services.spec import names_in
 from ..sharding.groups import Groups, Unit
+from ..state.catalog import Catalog
 from ..telemetry import Counter, Family, gauges
 from .client import ActorRemote
 from .detector import DeadlockDetector
@@ -76,6 +77,11 @@ class ActorBlock(Block):
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
         membership.followers.append(self._cut_off)
         for spec in runtime.app.declared(ActorSpec).values():
+            if spec.states.indexes:
+                raise Unsupported(
+                    f"the state of {spec} cannot be indexed",
+                    hint="let the actor write what you search for to another map, and index that",
+                )
             placement = Placement(runtime, spec)
             watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
@@ -100,7 +106,7 @@ class ActorBlock(Block):
                 receive = host.receiver(spec.method(name))
                 dispatcher.delegate(method, receive, partial(_forward, runtime.bindings[spec.service]))
         runtime.subscriptions += tuple(units)
-        self._groups = Groups(runtime, group_keys(runtime.app.name), units)
+        self._groups = Groups(runtime, group_keys(runtime.app.name), units, runtime.bindings[Catalog].store)
 
     async def run(self) -> None:
         assert self._groups is not None  # noqa: S101 - the node is prepared

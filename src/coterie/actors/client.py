@@ -73,13 +73,13 @@ class ActorRemote(Remote):
     ) -> Any:
         """Send a message, whose first argument is the key, and return its result."""
         method, path = plan.method, self._spec.path(args[0] if args else kwargs[KEY])
-        sent = method.encode_call(args, kwargs)
+        sent, new_id, time = method.encode_call(args, kwargs), self._new_id, self._time
         if here.metadata is None and here.key is None and here.execution is None:
-            metadata = Metadata(message=self._new_id())
+            metadata = Metadata(message=new_id())
         else:
             metadata = await self._metadata(plan, path, here)
         plan.budget.fresh += 1
-        address, now = self._placement.addresses[partition_of(path)], self._time()
+        address, now = self._placement.addresses[partition_of(path)], time()
         try:
             reply = await self._request(address, plan, sent, metadata, here, deadline - now)
         except (CoterieError, Failure) as error:

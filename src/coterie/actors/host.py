@@ -17,6 +17,7 @@ from ..ports import Clock, Store, StoreGuarantees
 from ..runtime import Retention, Runtime
 from ..services import ErrorRegistry
 from ..sharding.groups import Ownership
+from ..state.catalog import Catalog
 from .activation import Activation
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, derived_id, partition_of
@@ -102,7 +103,7 @@ class Host:
         runtime = block.runtime
         self.spec: ActorSpec = spec
         self.runtime: Runtime = runtime
-        self.store: Store = runtime.ports.store
+        self.store: Store = runtime.bindings[Catalog].store
         self.limits: StoreGuarantees = self.store.guarantees
         self.clock: Clock = runtime.ports.clock
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()

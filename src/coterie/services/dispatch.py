@@ -146,7 +146,7 @@ class Dispatcher:
     def delegate(self, method: MethodSpec, receive: Callable[..., Any], forward: Callable[..., Any]) -> None:
         """Let `receive` answer a method with its encoded reply. `invoke` passes its calls to `forward`."""
         hosted = self._methods[method.target]
-        hosted.call, hosted.encode, hosted.keeps_replies = receive, _unchanged, False
+        hosted.call, hosted.encode, hosted.keeps_replies = receive, bytes, False
         self._forwards[method] = forward
 
     def handlers(self) -> Handlers:

@@ -22,7 +22,7 @@ from ..background import Background, cancel_and_wait, wait_at_most
 from ..codec import record_decoder
 from ..errors import Conflict, LeaseLost
 from ..membership import Member, MembershipBlock, MemberState
-from ..ports.store import ABSENT, Batch, Change, Check, Commit, Fence, Put, version_of
+from ..ports.store import ABSENT, Batch, Change, Check, Commit, Fence, Put, Store, version_of
 from ..runtime import Runtime, StoreLease, follow
 from .failover import Failover
 from .keys import GroupKeys
@@ -87,7 +87,7 @@ class Ownership:
         """Whether a commit of this generation got no answer, and so may still arrive."""
         self.ended: bool = False
         self.key: str = groups.keys.owner(unit.name, partition)
-        self._store = groups.runtime.ports.store
+        self._store = groups.store
         self._put = Put(self.key, groups.runtime.id.encode(), lease.id)
         self._renewing = asyncio.Lock()
         self.worker: Worker = unit.work(self)
@@ -156,7 +156,11 @@ class Ownership:
 class Groups:
     """Shares partitions among the nodes. `units` are those that this node knows, by name."""
 
-    def __init__(self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit]) -> None:
+    def __init__(
+        self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit], store: Store | None = None
+    ) -> None:
+        self.store: Store = store or runtime.ports.store
+        """Takes the commits of owners."""
         self.runtime: Runtime = runtime
         self.keys: GroupKeys = keys
         self.units: Mapping[str, Unit] = units

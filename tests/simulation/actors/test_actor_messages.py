@@ -32,6 +32,7 @@ from coterie.admin.doctor import doctor
 from coterie.admin.maps import delete_entry, put_entry
 from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.runtime import read_all
+from coterie.services import ServiceBlock
 
 
 async def outcomes(*calls: Any) -> list[Any]:
@@ -164,6 +165,37 @@ async def test_a_cycle_is_named_unless_it_ends_in_a_reentrant_method() -> None:
             await c.pad(a).peek(change=True)
         with pytest.raises(CallCycle, match="chain of 32"):
             await c.pad(a).relay([str(n) for n in range(40)])
+
+
+@virtual
+async def test_a_reentrant_call_waits_for_the_activation_but_not_for_the_first_message() -> None:
+    async with Pads() as c:
+        slow = asyncio.ensure_future(c.pad("a").slow("x", 2))
+        with deadline(1):
+            assert await outcomes(c.pad("a").peek()) == [[]]
+        await slow
+
+
+@virtual
+async def test_a_redirect_is_no_error_in_metrics_or_traces() -> None:
+    async with Pads(2) as c:
+        pad, leaving = c.pad(c.key_on(1)), c.nodes[1]
+        spans: list[Any] = []
+        leaving.runtime.operations.tracer.record = lambda span, *_: spans.append(span)
+        await asyncio.gather(pad.slow("x", 1), *(pad.add("y") for _ in range(20)), leaving.drain())
+        counted = leaving.runtime.block(ServiceBlock).dispatcher.statistics["Pad.add"]
+        assert counted.began >= 20
+        assert not counted.failures
+        assert spans
+        assert not [each for each in spans if each.error]
+
+
+@virtual
+async def test_an_index_on_the_state_is_refused() -> None:
+    c = Pads()
+    c.saved.index("size", lambda notes: len(notes.items))
+    with pytest.raises(InvalidConfiguration, match="cannot be indexed"):
+        await c.__aenter__()
 
 
 @pytest.mark.parametrize("size", [2, 3])
