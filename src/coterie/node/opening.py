@@ -50,7 +50,7 @@ async def open_runtime(
         if split and not config.edge:
             from .splits import SplitBlock, with_splits
 
-            ports, blocks = await with_splits(app, config, ports, stack), (SplitBlock, *blocks)
+            ports, blocks = await with_splits(app, config, ports, stack, node=node), (SplitBlock, *blocks)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
 from ..engines.system import SystemClock, SystemEntropy
 from ..errors import InvalidConfiguration, Unsupported, most_similar
-from ..ports import Clock, Entropy, Store, mask_url
+from ..ports import Clock, Durability, Entropy, Store, mask_url
 from ..runtime import Declarations, NodeConfig, Ports, Requirement, read_all
 from ..state import Split, StrongMap
 from ..state.split import tables_prefix
@@ -23,19 +24,10 @@ from .engines import open_engine
 __all__ = ["SplitBlock", "open_flattened", "with_splits"]
 
 
-async def with_splits(app: Declarations, config: NodeConfig, ports: Ports, stack: AsyncExitStack) -> Ports:
+async def with_splits(
+    app: Declarations, config: NodeConfig, ports: Ports, stack: AsyncExitStack, *, node: bool
+) -> Ports:
     """Return `ports` with a `Router` as their Store. What this opens is closed with `stack`."""
-    maps, connect = app.declared(StrongMap), _connector(stack, ports.clock, ports.entropy, ports.shards)
-
-    async def checked(url: str, sharding: Sharding) -> Store:
-        store = await connect(url, sharding)
-        for name in sorted(sharding.maps.keys() & maps.keys()):
-            what = f"the split map {name!r} on {mask_url(url)}"
-            Requirement(what=what, durability=maps[name].durability, several_keys=True).check(
-                store.guarantees
-            )
-        return store
-
     Requirement(what="a split", several_keys=True).check(ports.store.guarantees)
     stored = await _stored(app.name, ports.store)
     declared = _declared(app, [name for name in config.split_urls if name not in stored])
@@ -47,26 +39,18 @@ async def with_splits(app: Declarations, config: NodeConfig, ports: Ports, stack
                     f"the map {name!r} belongs to the split {homes[name]!r}, so it cannot be in {split!r}",
                     hint=f"keep it in that split, and name its databases with --store {homes[name]}=URL,URL",
                 )
-    splits = await _open(
-        app.name,
-        config,
-        stored | declared,
-        ports.store,
-        checked,
-        clock=ports.clock,
-        entropy=ports.entropy,
-        stack=stack,
+    durability = {name: each.durability for name, each in app.declared(StrongMap).items()}
+    databases = _Databases(
+        app.name, config, ports.clock, ports.entropy, stack, dict(ports.shards), durability
     )
+    splits = await databases.open(ports.store, stored | declared, required=node)
     return replace(ports, store=Router(app.name, ports.store, splits))
 
 
 async def open_flattened(app: str, config: NodeConfig, main: Store, stack: AsyncExitStack) -> Store:
     """Return all data of an app as one Store, whatever its program declares."""
-    clock, entropy = SystemClock(), SystemEntropy()
-    stored, connect = await _stored(app, main), _connector(stack, clock, entropy, {})
-    return Flattened(
-        app, main, await _open(app, config, stored, main, connect, clock=clock, entropy=entropy, stack=stack)
-    )
+    databases = _Databases(app, config, SystemClock(), SystemEntropy(), stack)
+    return Flattened(app, main, await databases.open(main, await _stored(app, main), required=True))
 
 
 async def _stored(app: str, main: Store) -> dict[str, Sharding]:
@@ -97,41 +81,53 @@ def _declared(app: Declarations, configured: Sequence[str]) -> dict[str, Shardin
     return found
 
 
-_Connect = Callable[[str, Sharding], Awaitable[Store]]
+@dataclass
+class _Databases:
+    """Opens the databases of an app's splits, each of them once. They are closed with `stack`."""
 
+    app: str
+    config: NodeConfig
+    clock: Clock
+    entropy: Entropy
+    stack: AsyncExitStack
+    opened: dict[str, Store] = field(default_factory=dict)
+    durability: Mapping[str, Durability] = field(default_factory=dict)
+    """What each map requires."""
+    _engines: AsyncExitStack = field(default_factory=AsyncExitStack)
 
-def _connector(stack: AsyncExitStack, clock: Clock, entropy: Entropy, given: Mapping[str, Store]) -> _Connect:
-    opened, engines = dict(given), AsyncExitStack()
-    stack.push_async_exit(engines)  # A database that connects late is still closed after its users.
+    async def open(
+        self, main: Store, shardings: Mapping[str, Sharding], *, required: bool
+    ) -> dict[str, Partitions]:
+        self.stack.push_async_exit(self._engines)  # Even a database that connects late outlives its users.
+        splits = {}
+        for name, sharding in shardings.items():
+            urls = self.config.split_urls.get(name, ())
+            routing = Routing(
+                self.app,
+                name,
+                sharding,
+                main,
+                urls=urls,
+                connect=self._connect,
+                clock=self.clock,
+                entropy=self.entropy,
+            )
+            splits[name] = Partitions(routing)
+            self.stack.push_async_callback(splits[name].close)
+            await routing.open(required=required)
+        return splits
 
-    async def connect(url: str, _: Sharding) -> Store:
-        if url not in opened:
-            engine = await open_engine(url, clock=clock, entropy=entropy)
-            engines.push_async_callback(engine.close)
+    async def _connect(self, url: str, sharding: Sharding) -> Store:
+        if url not in self.opened:
+            engine = await open_engine(url, clock=self.clock, entropy=self.entropy)
+            self._engines.push_async_callback(engine.close)
             if engine.store is None:
                 raise Unsupported(f"the engine {mask_url(url)!r} keeps no state, so it cannot hold a split")
-            opened[url] = engine.store
-        return opened[url]
-
-    return connect
-
-
-async def _open(
-    app: str,
-    config: NodeConfig,
-    shardings: Mapping[str, Sharding],
-    main: Store,
-    connect: _Connect,
-    *,
-    clock: Clock,
-    entropy: Entropy,
-    stack: AsyncExitStack,
-) -> dict[str, Partitions]:
-    splits = {}
-    for name, sharding in shardings.items():
-        urls = config.split_urls.get(name, ())
-        routing = Routing(app, name, sharding, main, urls=urls, connect=connect, clock=clock, entropy=entropy)
-        splits[name] = Partitions(routing)
-        stack.push_async_callback(splits[name].close)
-        await routing.open()
-    return splits
+            self.opened[url] = engine.store
+        store = self.opened[url]
+        for name in sorted(sharding.maps.keys() & self.durability.keys()):
+            what = f"the split map {name!r} on {mask_url(url)}"
+            Requirement(what=what, durability=self.durability[name], several_keys=True).check(
+                store.guarantees
+            )
+        return store

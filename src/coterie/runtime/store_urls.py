@@ -10,7 +10,8 @@ from ..ports.engine import RotatingUrl, mask_url
 __all__ = ["main_url", "split_urls"]
 
 _NAME = r"(?:^|\s+)([A-Za-z][\w-]*)="
-_SCHEME = r"(?:[A-Za-z][\w+.-]*://|(?:sqlite|memory):)"
+# `http://` can only be part of an option, such as the `monitor` of NATS.
+_SCHEME = r"(?!https?:)(?:[A-Za-z][\w+.-]*://|(?:sqlite|memory):)"
 
 
 def main_url(setting: str) -> str:
@@ -23,7 +24,12 @@ def main_url(setting: str) -> str:
 
 def split_urls(setting: str) -> dict[str, tuple[str, ...]]:
     """Return the URLs of each `NAME=URL,URL`. A comma separates URLs only if a scheme follows it."""
-    parts = re.split(_NAME, setting)[1:] if "=" in setting else []
+    main, *parts = re.split(_NAME, setting) if "=" in setting else [setting]
+    if "," in main and re.search(r",\s*(postgres|postgresql|sqlite)://", main):
+        raise InvalidConfiguration(
+            "store lists several databases, but does not say which map or split they are for",
+            hint="write NAME=URL,URL; for several servers of one database, write the scheme only once",
+        )
     found: dict[str, tuple[str, ...]] = {}
     for name, text in zip(parts[::2], parts[1::2], strict=True):
         urls = tuple(re.split(rf"\s*,\s*(?={_SCHEME})", text.strip()))

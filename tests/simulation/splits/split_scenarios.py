@@ -30,6 +30,8 @@ from coterie.state.splits.mover import Mover
 from coterie.state.splits.partitions import Partitions
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports
+from coterie.testing.simulation.program.scenario import Trial
+from coterie.testing.simulation.program.scenario import scenario as program_scenario
 from coterie.testing.simulation.standin import StandIn
 
 CUSTOMERS = ("ada", "bob", "cy", "dee", "eve", "flo")
@@ -157,6 +159,8 @@ class Shop:
             assert tuple(item.key for item in items) == CUSTOMERS, f"a scan returned {items}"
         else:
             items = [await counts.get_item(customer) or Item(customer, 0, 0)]
+            found = [item.value async for item in newest.scan(f"{customer}/")]
+            assert max(found, default=0) >= count[customer], f"stale: {found} after {count}"
         for item in items:
             assert item.value >= count[item.key], f"stale: {item} after {count}"
             assert item.version >= version[item.key], f"a version fell: {item} after {version}"
@@ -326,10 +330,34 @@ async def lost_target(world: World) -> int:
     return await shop.judge()
 
 
+async def late_read(world: World) -> int:
+    """A partition moves between the read of its guard and the read of an entry."""
+    shop = Shop(world, pause_s=0.01)
+    await shop.start()
+    async with shop.opened() as runtime:
+        routing, key = find_split(runtime, "customers").routing, "shop/map/counts/ada"
+        await shop.read("ada", scans=0)
+        owner = routing.table.owners[routing.sharding.partition(key)]
+        store: Any = await routing.store(owner)
+        get = store.get
+
+        async def late_get(wanted: str) -> Any:
+            await asyncio.sleep(5 if wanted == key else 0)
+            return await get(wanted)
+
+        store.get = late_get
+        await asyncio.gather(shop.read("ada", scans=0), world.start("operator", shop.operator, *URLS))
+    return await shop.judge()
+
+
 MUTANTS = {
     "old copies come back": ("lost_target", Mover._transfer, "range(len(owners))", "()"),
     "commits ignore the guard": ("race", Partitions._guarded, ", seen.unchanged)", ",)"),
-    "reads ignore the guard": ("race", Partitions.read, "== seen.unchanged.version", ">= 0"),
+    "reads ignore the guard": ("race", Partitions.get, "!= seen.unchanged.version", "< 0"),
+    "narrow scans ignore the guard": ("race", Partitions.read, "== seen.unchanged.version", ">= 0"),
+    "a late miss is trusted": ("late_read", Partitions.get, "entry is not None or", "True or"),
+    "quick reads ignore intents": ("race", Partitions.get, "now.will_write(key)", "False"),
+    "the mover copies nothing": ("program", Mover._transfer, "for entry in entries]", "for entry in ()]"),
     "reads ignore intents": ("writer killed", Partitions.read, "seen.will_write(prefix)", "False"),
     "scans ignore intents": (
         "writer killed",
@@ -350,11 +378,17 @@ MUTANTS = {
 
 
 def scenario(name: str, mutant: str) -> Any:
-    async def run(world: World) -> int:
+    program = program_scenario(Trial(app="split_bank:app", nodes=2, duration_s=8))
+
+    async def run(world: World) -> Any:
         if mutant:
             mutate(*MUTANTS[mutant][1:])
+        if name == "program":
+            return await program(world)
         if " " in name:
             return await interrupted(world, *name.split())
-        return await {"storm": storm, "race": race, "lost_target": lost_target}[name](world)
+        return await {"storm": storm, "race": race, "lost_target": lost_target, "late_read": late_read}[name](
+            world
+        )
 
     return run

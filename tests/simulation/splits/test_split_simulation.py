@@ -30,7 +30,9 @@ def value(result: Any) -> Any:
     return result.value
 
 
-@pytest.mark.parametrize(("name", "count"), [("storm", 12), ("race", 3), ("lost_target", 2)])
+@pytest.mark.parametrize(
+    ("name", "count"), [("storm", 12), ("race", 3), ("lost_target", 2), ("late_read", 1)]
+)
 def test_moves_lose_nothing_and_show_nothing_stale(
     name: str, count: int, pytestconfig: pytest.Config
 ) -> None:
@@ -58,4 +60,10 @@ def test_a_missing_safeguard_is_found(mutant: str) -> None:
     with universes(MUTANTS[mutant][0], 40, mutant) as results:
         failed = next((result for result in results if result.verdict is not Verdict.OK), None)
     assert failed is not None
-    assert "AssertionError" in failed.message + failed.detail, failed.detail
+    symptom = "not linearizable" if MUTANTS[mutant][0] == "program" else "AssertionError"
+    assert symptom in failed.message + failed.detail, failed.detail
+
+
+def test_coterie_sim_moves_partitions_and_judges_the_result() -> None:
+    with universes("program", 3) as results:
+        assert sum(value(result)["moved"] for result in results)

@@ -31,14 +31,17 @@ from coterie import (
 from coterie.admin.doctor import doctor
 from coterie.admin.splits import drain_database, find_split, rebalance_split, splits
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, TooLarge, Unsupported
-from coterie.node import NodeConfig, connect
+from coterie.node import Node, NodeConfig, connect
 from coterie.node.data import compare, export_data, import_data, open_data
 from coterie.node.data_file import DataFile
 from coterie.ports import Durability, mask_url
+from coterie.ports.store import Commit
 from coterie.runtime import Runtime
 from coterie.security.rekey import rekey
+from coterie.state.catalog import Catalog
 from coterie.state.splits.block import SplitBlock
 from coterie.state.splits.records import Sharding, balanced
+from coterie.telemetry import render
 from coterie.testing import Cluster
 
 TWO = "customers=memory://a,memory://b"
@@ -102,6 +105,7 @@ def test_a_plan_is_even_and_no_database_both_gives_and_takes(owners: list[str], 
 def test_urls_may_contain_commas_and_equals_signs() -> None:
     urls = (
         "postgres://u:p,w@a:1,b:2/db?sslmode=require",
+        "nats://x,y?monitor=http://x:8222,http://y:8222",
         "etcd://u:pw2@x:1,y:2",
         "sqlite:///my files/a,b.db",
     )
@@ -179,7 +183,7 @@ async def test_an_existing_map_is_split_and_comes_back(tmp_path: Path) -> None:
             await orders.put("c00/1", 0, expect=old.version)
         version = await orders.put("c00/1", 0, expect=(await orders.get_item("c00/1")).version)
     with pytest.raises(InvalidConfiguration, match="no configured URL"):
-        await connect(app, config=files(tmp_path, "")).__aenter__()
+        await Node(app, files(tmp_path, "")).start()
     for listed in ("a b", "b"):
         async with connect(app, config=files(tmp_path, listed, "orders")) as here:
             await move(here.runtime, f"sqlite:///{tmp_path}/{listed[0]}.db", "orders")
@@ -211,7 +215,7 @@ async def test_a_wrong_configuration_is_refused_and_harms_nothing(spread: Path) 
     for program, config, message in (
         (app, files(spread, "a"), r"b\.db\), but no configured URL"),
         (app, files(spread, "a empty"), r"b\.db\), but no configured URL"),
-        (plain, files(spread, ""), "no configured URL"),
+        (plain, files(spread, "a"), "no configured URL"),
         (app, files(spread, "a b copy"), "the same database"),
         (app, files(spread, "a b used"), "has entries of the map 'orders'"),
         (app, files(spread, "a b", main="other"), "another cluster"),
@@ -405,3 +409,65 @@ async def test_what_cannot_be_split_is_refused_at_the_start() -> None:
         await Cluster(app).__aenter__()
     with pytest.raises(InvalidConfiguration, match="this app's"):
         App("other").map("m", int, split=app.split("more"))
+
+
+async def test_ordinary_calls_commit_nothing_to_the_main_database_and_metrics_say_so() -> None:
+    app, orders = shop()
+
+    @app.service
+    class Till:
+        async def ring(self, key: str) -> None:
+            await orders.update(key, lambda n: n + 1, default=0)
+
+        @idempotent
+        async def ring_once(self, key: str) -> None:
+            await self.ring(key)
+
+    async with Cluster(app, nodes=1, store=TWO) as cluster:
+        runtime = cluster.nodes[0].runtime
+
+        def metric(name: str) -> list[float]:
+            lines = render(runtime.collect())[0].decode().splitlines()
+            return [float(each.split()[-1]) for each in lines if each.startswith(f"coterie_split_{name}{{")]
+
+        main = find_split(runtime, "customers").routing.main
+        before = await main.commit(Commit())
+        await asyncio.gather(*map(app.client(Till).ring, DATA))
+        assert await main.commit(Commit()) - before < len(DATA) / 4  # The node has a few commits of its own.
+        assert metric("two_phase_commits_total") == [0]
+        await app.client(Till).ring_once("ada")
+        assert (metric("two_phase_commits_total"), metric("partitions")) == ([1], [128, 128])
+        await drain_database(runtime, "customers", "memory://a")
+        assert metric("partitions_to_move") == [128]
+        await move(runtime, "memory://a")
+        assert (metric("partitions_to_move"), metric("partitions")) == ([0], [256])
+
+
+async def test_a_caller_needs_the_urls_only_for_the_split_maps(spread: Path) -> None:
+    app, orders = shop(None)
+    notes = app.map("notes", int)
+    async with connect(app, config=files(spread, "")):
+        await notes.put("x", 1)
+        for use in (orders.get("c00/1"), orders.put("c00/1", 1), content(orders)):
+            with pytest.raises(Unavailable, match="--store customers="):
+                await use
+
+
+async def test_a_map_is_usable_again_after_an_abandoned_join() -> None:
+    app, orders = shop()
+    notes = app.map("notes", int)
+    async with Cluster(app, nodes=1, store=TWO) as cluster:
+        routing = find_split(cluster.nodes[0].runtime, "customers").routing
+        await routing.layout.announce(routing.tags(Sharding("/", {"notes": False})))
+        with pytest.raises(Unavailable, match="has joined the split 'customers'"):
+            await notes.put("x", 1)
+        for _ in range(2):
+            await routing.undo_abandoned_joins()
+        await cluster.nodes[0].runtime.bindings[Catalog].layout.refresh()
+        await notes.put("x", 1)
+        assert list(routing.layout.tags) == [orders.name]
+
+
+def test_a_list_without_a_name_is_refused() -> None:
+    with pytest.raises(InvalidConfiguration, match="NAME=URL,URL"):
+        NodeConfig(store="postgres://a,postgres://b")

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from ...background import cancel_and_wait
 from ...context import CURRENT
 from ...errors import Conflict, CorruptData, CoterieError, Outcome, TooLarge, Unavailable
+from ...ports.guarantees import Scope
 from ...ports.store import Check, Commit, Entry, Put, Store, validate_commit, version_of
 from ...runtime import read_all
 from ...runtime.versions import rebased
@@ -157,12 +158,18 @@ class Partitions:
             place = routing.table.placements[partition]
             store = await routing.store(place.database)
             seen = self._parse(partition, place, store, await store.get(routing.keys.guard(partition)))
-            if seen.serves:
-                self._seen[partition] = seen
+            if self._remember(seen).serves:
                 return seen
             await self.verify(seen)
             if (await routing.refresh()).placements[partition] == place:
                 await waiting.pause()
+
+    def _remember(self, seen: Seen) -> Seen:
+        if seen.serves:
+            self._seen[seen.partition] = seen
+        else:
+            self._seen.pop(seen.partition, None)
+        return seen
 
     def _cached(self, partition: int) -> Seen | None:
         seen = self._seen.get(partition)
@@ -171,6 +178,29 @@ class Partitions:
         return None
 
     # Reads
+
+    async def get(self, key: str) -> Entry | None:
+        """Read an entry, usually in one round trip.
+
+        Its guard may be read at the same time. If the partition moves just after that, the entry was still
+        current at some moment of this call. But a missing entry may be one that the mover has deleted.
+        """
+        seen = self._cached(self.routing.sharding.partition(key))
+        if seen and seen.store.guarantees.scope is Scope.NETWORK:  # Else a task costs more than a read.
+            store, now = seen.store, seen
+            guarding = asyncio.ensure_future(store.get(seen.unchanged.key))
+            try:
+                entry, guard = await store.get(key), await guarding
+            finally:
+                guarding.cancel()
+            if version_of(guard) != seen.unchanged.version:
+                now = self._remember(self._parse(*seen[:3], guard))
+                entry = await store.get(key)  # An intent may have been applied between the two reads.
+            usable = now.serves and not now.will_write(key)
+            if usable and (entry is not None or (await self.reread(now)).serves):
+                return entry and now.place.shown(entry)
+        entry, place = await self.read(key, lambda store: store.get(key))
+        return entry and place.shown(entry)
 
     async def read(self, prefix: str, read: Callable[[Store], Awaitable[T]]) -> tuple[T, Placement]:
         """Call `read` with the database that has the keys which start with `prefix`, all in one partition."""
@@ -192,9 +222,9 @@ class Partitions:
 
     async def commit(self, partition: int, own: Commit, rest: Commit | None) -> int:
         """Commit `own` to a partition and `rest` to the main database, atomically."""
-        waiting = Waiting(self.routing)
+        waiting, retried = Waiting(self.routing), False
         while True:
-            seen = await self._writable(partition, waiting)
+            seen = self._cached(partition) or await self._writable(partition, waiting)
             if rest is None or seen.place.database == MAIN:
                 commit = _joined(self._noted(seen, _translated(own, seen.place)), rest)
                 revision = await self._guarded(seen, commit)
@@ -205,7 +235,9 @@ class Partitions:
                     revision = await self._take_turn(partition, own, rest, waiting)
             if revision is not None:
                 return revision
-            await waiting.pause()
+            if retried:  # The first failure usually means only that the remembered guard was old.
+                await waiting.pause()
+            retried = True
 
     async def _writable(self, partition: int, waiting: Waiting) -> Seen:
         seen = self._cached(partition)
@@ -228,9 +260,7 @@ class Partitions:
             now = await unapplied(self.reread(seen))
             if now.unchanged == seen.unchanged:
                 raise
-            self._seen.pop(seen.partition, None)
-            if now.serves:
-                self._seen[seen.partition] = now
+            self._remember(now)
             return None
         return revision + seen.place.base
 
@@ -239,6 +269,8 @@ class Partitions:
         if (gap_s := self._gap_until.pop(partition, 0) - time()) > 0:
             await asyncio.sleep(gap_s)
         seen, began = await self._writable(partition, waiting), time()
+        if seen.place.database == MAIN:  # It has moved there meanwhile.
+            return None
         # If the caller is cancelled, the commit still ends. Otherwise its intent would block the partition.
         task = asyncio.create_task(self._two_phase(seen, own, rest))
         self._committing.add(task)
@@ -302,8 +334,8 @@ class Partitions:
         revision = await self._guarded(
             seen, _joined(Commit((Put(seen.unchanged.key, encode(guard)),)), writes)
         )
-        if revision is not None and seen.serves:
-            self._seen[seen.partition] = _rewritten(seen, guard, revision)
+        if revision is not None:
+            self._remember(_rewritten(seen, guard, revision))
         return revision
 
     async def settle(self, seen: Seen, waiting: Waiting) -> None:

@@ -160,8 +160,12 @@ class SplitWatch(Watch):
                 await asyncio.wait(reads.values(), return_when=when)
                 batches = {database: read.result() for database, read in reads.items() if read.done()}
                 reads |= {database: asyncio.ensure_future(anext(watches[database])) for database in batches}
-                batches.pop("", None)
-                if not await view.is_current() or any(each.snapshot != first for each in batches.values()):
+                # A new value is real even if its partition has moved since. A deletion may be the mover's.
+                doubtful = batches.pop("", None) is not None or any(
+                    change.value is None for batch in batches.values() for change in batch.changes
+                )
+                restarted = any(each.snapshot != first for each in batches.values())
+                if restarted or (doubtful and not await view.is_current()):
                     return
                 await self._emit(view, batches, snapshot=first)
                 first = False

@@ -36,26 +36,29 @@ class Router:
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = main.grant
         self.renew: Callable[[int], Coroutine[Any, Any, None]] = main.renew
         self.revoke: Callable[[int], Coroutine[Any, Any, None]] = main.revoke
+        self._by_prefix: dict[str, Partitions] = {}
+        self._layout: Layout | None = None
+        for split in splits.values():
+            split.routing.on_change = self._index_maps
+        self._index_maps()
 
     def report_routes(self, layout: Layout) -> None:
         """Tell `layout` which maps this process treats as split, now and after each change."""
-        routings = [split.routing for split in self.splits.values()]
+        self._layout = layout
+        self._index_maps()
 
-        def report() -> None:
-            tags = (pair for each in routings for pair in each.tags(each.sharding).items())
-            layout.routes = {f"{self._maps}{name}/": tag for name, tag in tags}
-
-        for routing in routings:
-            routing.on_change = report
-        report()
+    def _index_maps(self) -> None:
+        self._by_prefix, routes = {}, {}
+        for split in self.splits.values():
+            for name, tag in split.routing.tags(split.routing.sharding).items():
+                prefix = f"{self._maps}{name}/"
+                self._by_prefix[prefix], routes[prefix] = split, tag
+        if self._layout is not None:
+            self._layout.routes = routes
 
     def split_of(self, key: str) -> Partitions | None:
         """Return the split that has a key, or all keys with this prefix."""
-        if key.startswith(self._maps) and len(parts := key.split("/", 3)) == 4:
-            for split in self.splits.values():
-                if parts[2] in split.routing.sharding.maps:
-                    return split
-        return None
+        return self._by_prefix.get(key[: key.find("/", len(self._maps)) + 1])
 
     def shard_key(self, key: str, is_prefix: bool = False) -> str:
         """Return a split's name and a shard key, as in `customers:ada`; empty unless the map is split."""
@@ -72,10 +75,7 @@ class Router:
 
     async def get(self, key: str) -> Entry | None:
         split = self.split_of(key)
-        if split is None:
-            return await self._main.get(key)
-        entry, place = await split.read(key, lambda store: store.get(key))
-        return None if entry is None else place.shown(entry)
+        return await (split or self._main).get(key)
 
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
         validate_scan(prefix, after, limit)
@@ -90,6 +90,10 @@ class Router:
 
     async def commit(self, commit: Commit) -> int:
         keys = written(commit) + [check.key for check in commit.checks]
+        if len(set(keys)) == 1 and not (commit.fences or commit.ranges or any(p.lease for p in commit.puts)):
+            if split := self.split_of(keys[0]):
+                return await split.commit(split.routing.sharding.partition(keys[0]), commit, None)
+            return await self._main.commit(commit)
         shards = {key: self.shard_key(key) for key in keys}
         shards |= {each.prefix: self.shard_key(each.prefix, True) for each in commit.ranges}
         first = next((key for key, shard in shards.items() if shard), "")

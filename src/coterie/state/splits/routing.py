@@ -63,8 +63,12 @@ class Routing:
         self._connect = connect
         self._connecting: dict[str, asyncio.Task[None]] = {}
 
-    async def open(self) -> None:
-        """Compare the program and its URLs with what is stored. A database that is down is no error."""
+    async def open(self, *, required: bool) -> None:
+        """Compare the program and its URLs with what is stored. A database that is down is no error.
+
+        Unless the split is `required`, the process may have no URLs for it. Then it cannot use its maps.
+        """
+        required = required or bool(self.unreached)
         if not (await self.refresh()).plan and self.unreached:
             await self.update(lambda table: replace(table, id=table.id or self.entropy.identifier()))
         await self.reach()
@@ -72,7 +76,7 @@ class Routing:
             if not isinstance(error, Unavailable):
                 raise error
         missing = sorted(self.table.needed - self._stores.keys())
-        if len(missing) > len(self.unreached):
+        if required and len(missing) > len(self.unreached):
             raise InvalidConfiguration(
                 f"the split {self.name!r} has data in {' and '.join(map(self.describe, missing))}, "
                 "but no configured URL leads to that data",

@@ -47,6 +47,8 @@ class Watch:
     """Puts something between the app and its ports."""
     observers: Sequence[Observer] = ()
     blocks: Sequence[type[Block]] = ()
+    store: str = ""
+    """The setting `store`, which names the `shards` that `ports` adds."""
 
 
 _CLUSTER_KEY = "the hosts of one universe"
@@ -147,7 +149,11 @@ async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch
     while not stopping.is_set():
         async with open_ports(None if config.edge else engine) as ports:
             node = Node(
-                loaded, config, ports=watch.ports(ports), observers=watch.observers, blocks=watch.blocks
+                loaded,
+                replace(config, store=watch.store),
+                ports=watch.ports(ports),
+                observers=watch.observers,
+                blocks=watch.blocks,
             )
             try:
                 await node.start()
@@ -174,7 +180,7 @@ async def connected(
         while True:
             caller = connect(
                 loaded,
-                config=config,
+                config=replace(config, store=watch.store),
                 ports=watch.ports(ports),
                 timeout_s=timeout_s,
                 observers=watch.observers,

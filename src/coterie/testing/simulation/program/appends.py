@@ -37,7 +37,7 @@ class _List:
 
 def as_appends(notebook: Notebook) -> list[Interval]:
     """Return the commits and the single reads as operations of the model `append`."""
-    lists = {key: _list(known, notebook.labels) for key, known in notebook.versions.items()}
+    lists = {key: _list(notebook.writes_of(key), notebook.labels) for key in notebook.versions}
     for commit in notebook.commits:
         for key, number in commit.writes:
             if number == DELETED:

@@ -118,8 +118,8 @@ class Committed:
     writes: list[tuple[str, int]]
     parts: list[Noted]
     """Its effects on single keys: first writes, in order, then reads."""
-    revision: int = 0
-    """Its revision, once it is known to have happened."""
+    versions: dict[str, int] = field(default_factory=dict)
+    """The version of each write, once the commit is known to have happened."""
 
     def read(self, reads: dict[str, int]) -> None:
         """Add what its transaction has read besides."""

@@ -84,9 +84,9 @@ def _versions(notebook: Notebook) -> Iterator[Broken]:
         yield Broken("versions", sentence)
     writes = {str(noted.argument): noted for noted in notebook.operations if noted.f == "put"}
     writes |= {str(noted.argument[1]): noted for noted in notebook.operations if noted.f == "cas"}
-    for key, known in notebook.versions.items():
+    for key in notebook.versions:
         first: dict[int, int] = {}
-        for version, number in sorted(known.items()):
+        for version, number in notebook.writes_of(key).items():
             if number and first.setdefault(number, version) != version:
                 label, name = notebook.labels[number], notebook.name(key)
                 wrote = writes.get(label)

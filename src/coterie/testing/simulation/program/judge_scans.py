@@ -83,10 +83,10 @@ def _keys(commits: list[Committed]) -> dict[str, _Key]:
         for (name, number), noted in zip(commit.writes, commit.parts, strict=False):
             key = keys[name]
             if number == DELETED and noted.outcome != "fail":
-                key.deletions.append((noted.start, commit.revision if happened else None))
+                key.deletions.append((noted.start, commit.versions.get(name)))
             if happened:
                 before = key.newest[-1] if key.newest else None
-                written = _Written(noted, commit.revision, number)
+                written = _Written(noted, commit.versions[name], number)
                 key.ends.append(noted.end)
                 key.newest.append(before if before and before.version > written.version else written)
     return dict(keys)
