@@ -176,6 +176,8 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     """Commits of several keys are atomic; otherwise a commit with more than one key is refused."""
     range_checks: bool = True
     """Commits can check a `Range`; otherwise transactions cannot scan."""
+    shared_checks: bool = True
+    """Many commits can check the same key at little cost, without waiting for each other."""
     max_key_bytes: int = 1024
     max_value_bytes: int = 1024 * 1024
     max_commit_keys: int = 128

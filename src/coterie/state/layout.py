@@ -5,8 +5,8 @@ One key, `{app}/layout`, holds the tags of all maps. A process may trust its cop
 
 * A commit checks the version of that key, which also renews the lease.
 * Reads and writes of a single key skip the check, because engines have a fast path for them. So do writes to
-  a split, which go to another database. If such an operation ends after the lease, the process reads the
-  layout again before it reports the result.
+  a split, which go to another database, and all commits on an engine without `shared_checks`. If such an
+  operation ends after the lease, the process reads the layout again before it reports the result.
 """
 
 from __future__ import annotations
@@ -73,8 +73,10 @@ class Layout:
         """Called with a commit that may have been applied after the tags changed."""
         self.routes: Mapping[str, str] = {}
         """The tag of each map that this process treats as split, by prefix. Replace it; do not change it."""
-        self._room = self._store.guarantees.max_commit_keys
-        self.guarantees: StoreGuarantees = replace(self._store.guarantees, max_commit_keys=self._room - 1)
+        limits = store.guarantees
+        self._room = limits.max_commit_keys if limits.shared_checks else 0
+        """Commits with fewer keys than this can check the layout."""
+        self.guarantees: StoreGuarantees = replace(limits, max_commit_keys=limits.max_commit_keys - 1)
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = self._store.grant
         self.renew: Callable[[int], Coroutine[Any, Any, None]] = self._store.renew
         self.revoke: Callable[[int], Coroutine[Any, Any, None]] = self._store.revoke
@@ -184,7 +186,7 @@ class Layout:
             if is_split or (writes < 2 and began < self._renew_at):
                 break
             if writes + len(sent.checks) + len(sent.fences) + len(sent.ranges) >= self._room:
-                if await unapplied(self.refresh()) == seen:  # The commit has no room for the check.
+                if began < self._renew_at or await unapplied(self.refresh()) == seen:
                     break
                 continue
             try:
@@ -270,10 +272,11 @@ class _FencedWatch(Watch):
 
     async def __anext__(self) -> Batch:
         try:
-            self._batch = batch = self._batch or await anext(self._inner)
+            batch: Batch = self._batch or await anext(self._inner)
         except StopAsyncIteration:
             self._check()
             raise
+        self._batch = batch  # Kept in case the reader is cancelled below.
         while batch.snapshot or any(change.value is None for change in batch.changes):
             with suppress(Unavailable):  # A watch outlasts an outage of the engine.
                 await self._layout._validate(self._prefix, self._routes)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from split_shop import Shop, app, credit, orders, place
 
-from coterie import DeadlineExceeded, Unavailable, idempotency_key
+from coterie import App, DeadlineExceeded, Unavailable, idempotency_key
 from coterie.admin.splits import find_split, splits
 from coterie.node import Node, NodeConfig, connect
 from coterie.testing import lab
@@ -122,3 +122,28 @@ async def test_partitions_move_between_all_engines(tmp_path: Path) -> None:
                 async for item in orders.scan():
                     assert item.version >= versions.get(item.key, 0)
                     versions[item.key] = item.version
+
+
+@pytest.mark.parametrize("engine", ["postgres", "nats"])
+async def test_a_caller_that_predates_the_split_loses_nothing(engine: str, tmp_path: Path) -> None:
+    old, acknowledged = App("shop"), list[str]()
+    unsplit = old.map("orders", str)
+
+    async def write(count: int) -> None:
+        for _ in range(count):
+            keys = [f"c{len(acknowledged)}/{n}" for n in range(1 + len(acknowledged) % 3)]
+            await unsplit.put_many(dict.fromkeys(keys, "new"))
+            acknowledged.extend(keys)
+            await asyncio.sleep(0.01)
+
+    async with lab.start(engine) as main, connect(old, config=NodeConfig(engine=main.engine_url)):
+        await write(1)
+        config = NodeConfig(engine=main.engine_url, store=f"customers=sqlite:///{tmp_path}/a.db")
+        moving = asyncio.create_task(databases(config, "rebalance", "customers"))
+        with pytest.raises(Unavailable, match="split"):
+            await write(20_000)
+        await moving
+        with pytest.raises(Unavailable, match="restart it with --store customers="):
+            await unsplit.get(acknowledged[0])
+        async with connect(app, config=config):
+            assert {item.key async for item in orders.scan()} >= set(acknowledged)

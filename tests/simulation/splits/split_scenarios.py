@@ -276,7 +276,7 @@ async def interrupted(world: World, victim: str, fault: str) -> int:
     def trip() -> None:
         nonlocal commits
         commits += not over.is_set()
-        if commits == world.tape.seed and not over.is_set():
+        if commits == world.tape.seed and fault != "overtaken" and not over.is_set():
             world.later(0, strike)
 
     async def work() -> None:
@@ -295,15 +295,18 @@ async def interrupted(world: World, victim: str, fault: str) -> int:
     def tripping_scan(prefix: str, **options: Any) -> Any:
         if prefix == "shop/map/counts/":  # Between the mover's read of entries and its write.
             trip()
+            if fault == "overtaken" and options["limit"] > 1 and not over.is_set():
+                world.later(0, strike)
         return scan(prefix, **options)
 
     source.scan = tripping_scan
-    await world.start(victim, work)
-    await over.wait()
-    if victim == "writer":
-        async with shop.opened():
+    async with shop.opened():
+        await shop.read("ada", scans=0)  # From now on, this process remembers the guard.
+        await world.start(victim, work)
+        await over.wait()
+        if victim == "writer":
             await asyncio.gather(shop.read("ada", scans=0), shop.read("ada", scans=1))
-        await world.start("operator", shop.operator, *URLS)
+            await world.start("operator", shop.operator, *URLS)
     await world.start("client", shop.client)
     await asyncio.sleep(10)
     await shop.judge()
@@ -353,10 +356,10 @@ async def late_read(world: World) -> int:
 MUTANTS = {
     "old copies come back": ("lost_target", Mover._transfer, "range(len(owners))", "()"),
     "commits ignore the guard": ("race", Partitions._guarded, ", seen.unchanged)", ",)"),
-    "reads ignore the guard": ("race", Partitions.get, "!= seen.unchanged.version", "< 0"),
+    "reads ignore the guard": ("writer killed", Partitions.get, "!= seen.unchanged.version", "< 0"),
     "narrow scans ignore the guard": ("race", Partitions.read, "== seen.unchanged.version", ">= 0"),
     "a late miss is trusted": ("late_read", Partitions.get, "entry is not None or", "True or"),
-    "quick reads ignore intents": ("race", Partitions.get, "now.will_write(key)", "False"),
+    "quick reads ignore intents": ("writer killed", Partitions.get, "now.will_write(key)", "False"),
     "the mover copies nothing": ("program", Mover._transfer, "for entry in entries]", "for entry in ()]"),
     "reads ignore intents": ("writer killed", Partitions.read, "seen.will_write(prefix)", "False"),
     "scans ignore intents": (
@@ -371,7 +374,7 @@ MUTANTS = {
     "nothing is frozen": ("race", Mover._cut_over, '"frozen"', '"copying"'),
     "versions start over": ("race", Mover._cut_over, "max(0, rise)", "0"),
     "movers ignore intents": ("race", Mover._mark, "any(each.guard.intent for each in guards)", "False"),
-    "a late mover writes": ("mover paused", Mover._write, ", fences=self._fences", ""),
+    "a late mover writes": ("mover overtaken", Mover._write, ", fences=self._fences", ""),
     "a late writer decides": ("writer paused", Partitions._decide, "(Check(key, seen.guard.decided),)", "()"),
     "undecided intents apply": ("writer killed", Partitions.finish_if_abandoned, "== seen.intent_id", "!= 0"),
 }

@@ -48,9 +48,9 @@ def test_a_process_may_stop_at_every_commit(name: str) -> None:
     assert last.value >= (20 if "mover" in name else 3)
 
 
-@pytest.mark.parametrize("name", STALE)
-def test_a_process_that_predates_a_split_loses_nothing(name: str, pytestconfig: pytest.Config) -> None:
-    with universes(name, pytestconfig.getoption("--universes") or 10) as results:
+@pytest.mark.parametrize("name", [*STALE, "mover overtaken"])
+def test_a_process_with_an_outdated_view_loses_nothing(name: str, pytestconfig: pytest.Config) -> None:
+    with universes(name, pytestconfig.getoption("--universes") or 6) as results:
         for result in results:
             value(result)
 

@@ -435,7 +435,8 @@ async def test_ordinary_calls_commit_nothing_to_the_main_database_and_metrics_sa
         await asyncio.gather(*map(app.client(Till).ring, DATA))
         assert await main.commit(Commit()) - before < len(DATA) / 4  # The node has a few commits of its own.
         assert metric("two_phase_commits_total") == [0]
-        await app.client(Till).ring_once("ada")
+        with idempotency_key("once"):
+            await app.client(Till).ring_once("ada")
         assert (metric("two_phase_commits_total"), metric("partitions")) == ([1], [128, 128])
         await drain_database(runtime, "customers", "memory://a")
         assert metric("partitions_to_move") == [128]

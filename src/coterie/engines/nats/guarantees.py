@@ -30,6 +30,7 @@ def guarantees(*, replicas: int, synced: bool) -> tuple[StoreGuarantees, LogGuar
         durability = Durability.MACHINE_LOSS if replicas >= 3 else Durability.POWER_LOSS
     notes = () if synced else _NOT_SYNCED
     store = StoreGuarantees(
+        shared_checks=False,
         range_checks=False,
         engine="nats",
         consistency=Consistency.LINEARIZABLE,
