@@ -28,7 +28,17 @@ from ..replication.maps import MergedMap
 from ..runtime import Operations, Runtime
 from .client import Edge
 from .disk import Disk, check_syncable
-from .protocol import ENTRY_BYTES, MAX_CALLS, MAX_REQUEST_BYTES, Invoke, Read, Request, Scan, Write
+from .protocol import (
+    ENTRY_BYTES,
+    MAX_CALLS,
+    MAX_REQUEST_BYTES,
+    MAX_UPDATE_ENTRIES,
+    Invoke,
+    Read,
+    Request,
+    Scan,
+    Write,
+)
 
 __all__ = ["CentreOnly", "CentreRoute", "CentreStore", "EdgeAccess"]
 
@@ -94,7 +104,7 @@ class EdgeAccess:
             size = sum(
                 (len(path) + ENTRY_BYTES) * (1 + len(old)) + len(new or b"") for path, old, new in added
             )
-            if size > _MAX_UPDATE_BYTES:
+            if size > _MAX_UPDATE_BYTES or sum(len(old) or 1 for _, old, _ in added) > MAX_UPDATE_ENTRIES:
                 raise TooLarge(f"an update of {key!r} is too large to upload", hint="split it into several")
             return delta, entries
 

@@ -27,8 +27,8 @@ from .session import Session
 __all__ = ["CentreBlock"]
 
 MAX_PER_PRINCIPAL = 8
-_SEARCH_KEY_S = 3e-7
-"""About how long `Table.written_by` takes for each key."""
+_SEARCH_KEY_S = 1e-6
+"""About how long an overlapping upload takes for each key of the map."""
 _MAX_UNSAVED = 20_000
 
 

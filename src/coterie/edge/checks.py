@@ -11,13 +11,14 @@ import msgspec
 
 from ..context import current
 from ..crdt import Entries, Kind, paths
-from ..errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError
+from ..errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
 from ..replication.maps import MAX_KEY_BYTES, MergedMap
 from ..replication.uploads import Patch, Upload
 from ..runtime.rules import Action
 from ..runtime.tenancy import as_tenant, tenant_of, tenant_prefix
 from ..security.permissions import Permissions
 from ..state import StrongMap
+from .protocol import MAX_UPDATE_ENTRIES
 
 __all__ = ["admit", "check_kind", "check_upload", "check_value", "for_tenant", "served", "within_tenant"]
 
@@ -78,7 +79,9 @@ def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) ->
 
 
 def check_upload(upload: Upload, prefixes: tuple[str, ...], seen: Mapping[int, int]) -> None:
-    """Raise `ProtocolError` for an upload that no honest edge sends."""
+    """Raise `ProtocolError` or `TooLarge` for an upload that no honest edge sends."""
+    if sum(len(each.added) + len(each.removed) for each in upload.patches) > 4 * MAX_UPDATE_ENTRIES:
+        raise TooLarge(f"an upload has more than {4 * MAX_UPDATE_ENTRIES:,} entries")
     for writer, (after, last) in upload.spans.items():
         if after > seen.get(writer, 0) or last <= after:
             raise ProtocolError("an upload leaves a gap in the numbers of its writer")

@@ -12,6 +12,7 @@ What the edge has to upload is the difference between mirror and value. So it ne
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import groupby
 
@@ -104,12 +105,17 @@ class Copy:
             for entry in patch.added:
                 unsent[entry[1]].append((entry[2], key, entry))
         spans, added = dict[int, tuple[int, int]](), dict[str, list[Entry]]()
+        replaced = Counter((key, each[0]) for key, patch in pending.items() for each in patch.removed)
         for writer in ahead[:MAX_SPANS]:
             last = seen[writer]
             for number, update in groupby(sorted(unsent[writer]), lambda row: row[0]):
                 for _, key, entry in update:
                     added.setdefault(key, []).append(entry)
-                    room -= len(key) + len(entry[0]) + len(entry[3]) + ENTRY_BYTES
+                    room -= (
+                        len(key)
+                        + len(entry[3])
+                        + (len(entry[0]) + ENTRY_BYTES) * (replaced[key, entry[0]] or 1)
+                    )
                 if room <= 0:
                     last = number
                     break

@@ -72,7 +72,7 @@ class Feeds:
             key, before = stored.partition("/")[2], self._before.entries(stored)
             self._before.set(stored, self.log.get(stored))
             self.usage.note(stored, before)
-            for length in self._lengths:
+            for length in self._lengths if len(self._lengths) < len(key) else range(len(key) + 1):
                 for feed in self._by_prefix.get(key[:length], ()):
                     feed.note(key, before)
         self.usage.count()

@@ -32,6 +32,7 @@ __all__ = [
     "MAX_REPLY_BYTES",
     "MAX_REQUEST_BYTES",
     "MAX_SPANS",
+    "MAX_UPDATE_ENTRIES",
     "RETURNED",
     "SILENCE_S",
     "Changes",
@@ -67,6 +68,8 @@ MAX_REQUEST_BYTES = 4 * 1024 * 1024
 MAX_REPLY_BYTES = 64 * 1024 * 1024
 BATCH_BYTES = 128 * 1024
 """About how much data one message carries before compression. A broken connection loses at most that."""
+MAX_UPDATE_ENTRIES = 10_000
+"""How many entries one update may add or replace. The centre applies an upload without a pause."""
 MAX_RANGES = 256
 MAX_SPANS = 64
 MAX_FOLLOWED = 20_000

@@ -9,7 +9,7 @@ from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
 
-from ..crdt import Entries, unpack
+from ..crdt import Entries, tree, unpack
 from ..replication.log import ReplicaLog
 from ..replication.uploads import Entry
 from .protocol import FIRST_WRITER
@@ -55,8 +55,9 @@ class Usage:
         """Count the changed keys if there are enough of them."""
         if len(self._uncounted) >= at_least:
             for key, before in self._uncounted.items():
-                self._bytes.subtract(sizes(key, before))
-                self._bytes.update(sizes(key, self._log.get(key)))
+                removed, added = tree.difference(before.root, self._log.get(key).root)
+                self._bytes.subtract(sizes(key, removed))
+                self._bytes.update(sizes(key, added))
             self._uncounted.clear()
 
     async def by_writer(self) -> Counter[int]:

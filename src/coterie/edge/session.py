@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ..background import cancel_and_wait
 from ..context import CURRENT, Call, Metadata, Principal
+from ..crdt import tree
 from ..errors import (
     Conflict,
     CorruptData,
@@ -131,7 +132,8 @@ class Session:
             request = protocol.decode(message, protocol.Request, protocol.MAX_REQUEST_BYTES)
             reply = protocol.encode((None, await self._answer(request)))
         except CoterieError as error:
-            if isinstance(request, Exchange) and request.map in self._feeds:
+            lasting = isinstance(error, PermissionDenied | InvalidArgument)
+            if lasting and isinstance(request, Exchange) and request.map in self._feeds:
                 record.problem = self._refusals[request.map] = printable(error.message, 300)
             await self._send(protocol.encode((Failure.of(to_failure(error)), None)))
             if request is None or not record.name or isinstance(error, ProtocolError):
@@ -199,10 +201,17 @@ class Session:
         if request.spans or request.patches:
             admit("write", request.map)
             check_upload(Upload(request.patches, request.spans), feed.prefixes, feed.log.seen)
-            patches = [self._checked(feed, patch) for patch in request.patches]
+            patches = []
+            for count, patch in enumerate(request.patches, 1):
+                patches.append(self._checked(feed, patch))
+                if count % 200 == 0:
+                    await asyncio.sleep(0)
             for writer in request.spans:
                 await self._centre.registry.claim(writer, self.who)
             await self._charge(feed, patches)
+            # An overlap makes every node search all keys, so only those that no node can foresee get through.
+            if any(after + 1 != feed.log.next_dot(each)[1] for each, (after, _) in request.spans.items()):
+                raise Conflict("part of the upload has arrived through another node")
             await feed.log.upload(Upload(patches, request.spans))
             self._refusals.pop(request.map, None)
             self.record.problem = max(self._refusals.values(), default="")
@@ -233,8 +242,9 @@ class Session:
         if who is not None:
             stored, growth = await centre.stored_bytes(who), 0
             for patch in patches:
-                removed = set(patch.removed)
-                freed = sizes(patch.key, (each for each in feed.log.latest(patch.key) if each[:3] in removed))
+                removed, root = set(patch.removed), feed.log.latest(patch.key).root
+                found = {tree.first(root, each) for each in removed}
+                freed = sizes(patch.key, (each for each in found if each and each[:3] in removed))
                 growth += sizes(patch.key, patch.added).total()
                 growth -= sum(
                     size for each, size in freed.items() if centre.registry.owner(each) == who.identity

@@ -8,12 +8,13 @@ survives only if every upload that spans its dot lists it. That also holds if th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import reduce
 from typing import TypeAlias
 
 import msgspec
 
 from ..codec import record_decoder
-from ..crdt import Entries
+from ..crdt import Entries, tree
 from ..crdt.dots import Natural, Positive
 
 __all__ = ["UPLOAD", "Entry", "Patch", "Upload", "read_spans", "read_upload"]
@@ -35,17 +36,21 @@ class Patch(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def between(cls, key: str, old: Iterable[Entry], new: Iterable[Entry]) -> Patch:
         """Return what turns `old` into `new`."""
+        if isinstance(old, Entries) and isinstance(new, Entries):
+            old, new = tree.difference(old.root, new.root)
         before, after = set(old), set(new)
         return cls(key, sorted(after - before), sorted(entry[:3] for entry in before - after))
 
     def __bool__(self) -> bool:
         return bool(self.added or self.removed)
 
-    def applied_to(self, entries: Iterable[Entry]) -> Entries:
-        """Return the entries after this patch."""
-        removed = set(self.removed)
-        kept = [entry for entry in entries if entry[:3] not in removed]
-        return Entries.of({entry[:3]: entry for entry in kept + self.added}.values())
+    def applied_to(self, entries: Entries) -> Entries:
+        """Return the entries after this patch, in a time that depends on the size of the patch."""
+        root, added = entries.root, {entry[:3]: entry for entry in self.added}
+        removed = dict.fromkeys((*self.removed, *added))
+        if len(entries) < 10 * len(removed):
+            return Entries.of([*(each for each in entries if each[:3] not in removed), *added.values()])
+        return Entries(reduce(tree.insert, added.values(), reduce(tree.remove, removed, root)))
 
 
 class Upload(msgspec.Struct, frozen=True, array_like=True):
@@ -69,11 +74,15 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
     ) -> dict[str, Entries]:
         """Return the new entries by key, for a replica that has `seen` so much of the spans' writers."""
         patches, results = {patch.key: patch for patch in self.patches}, {}
-        if overlapping := {writer for writer, (after, _) in self.spans.items() if after < seen[writer]}:
-            patches = {key: Patch(key, [], []) for key in written_by(overlapping)} | patches
+        overlapping = {writer for writer, (after, _) in self.spans.items() if after < seen[writer]}
+        earlier: dict[str, list[Entry]] = {}  # What other uploads have brought of the same updates.
+        for key in written_by(overlapping) if overlapping else ():
+            if found := list(filter(self.includes, get(key))):
+                earlier[key] = found
+                patches.setdefault(key, Patch(key, [], []))
         for key, patch in patches.items():
             before, listed = get(key), set(patch.added)
-            replaced = [entry[:3] for entry in before if self.includes(entry) and entry not in listed]
+            replaced = [entry[:3] for entry in earlier.get(key, ()) if entry not in listed]
             new = [entry for entry in patch.added if entry[2] > seen.get(entry[1], 0)]
             if effect := Patch(key, new, patch.removed + replaced):
                 results[key] = effect.applied_to(before)

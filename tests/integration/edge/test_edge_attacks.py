@@ -117,6 +117,10 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
         "only the app itself",
     ),
     "ask a replica directly": ([hello(), Invoke(1, "_node.replica.page", b"", 60)], "only the app itself"),
+    "stall the node": (
+        [hello(), Exchange("counts", {}, [Patch("eve/1", [], [(b"", 1, 1)] * 50_000)])],
+        "40,000 entries",
+    ),
     "repeat a range": ([hello(), Fetch("counts", [("", "")] * 200, [])], "overlap"),
     "read a strong key": ([hello(), Read("stock", "bob/1")], "may not read"),
     "scan a strong map": ([hello(), Scan("stock", "", "", 10)], "may not read"),
@@ -233,6 +237,8 @@ async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None
             async with raw(c, token, index) as eve:
                 await eve.ask(hello(prefix=key), object)
                 await eve.ask(upload(key), object)
+                with pytest.raises(CoterieError, match="has arrived"):
+                    await eve.ask(upload(key), object)
         with patch.object(centre, "_SEARCH_KEY_S", 1000):
             c.network.heal(*names)
             await until(lambda: c.log("counts", 0).seen == c.log("counts", 1).seen)

@@ -30,7 +30,7 @@ from coterie import (
 from coterie.admin.edges import edges
 from coterie.edge import client, copy, feeds, this_edge
 from coterie.edge.connection import Connection
-from coterie.edge.protocol import FIRST_WRITER
+from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.edge.registry import Registry
 from coterie.edge.session import Session
 from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
@@ -332,6 +332,22 @@ async def test_an_edge_uses_the_maps_of_its_tenant_within_the_quota() -> None:
         for tenant, expected in (("acme", ({"x"}, 5)), ("rival", (set(), None))):
             with as_tenant(tenant):
                 assert (set(await visits.get("a/1")), await prices.get("a/1")) == expected
+
+
+@slow
+async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> None:
+    async with Halls() as c:
+        edge, elements = await c.add_edge("a", "tags"), set(map(str, range(MAX_UPDATE_ENTRIES)))
+        for change in (
+            lambda s: s.add(*elements),
+            lambda s: s.add(*elements),
+            lambda s: (s.add("x"), s.remove("7")),
+        ):
+            await on(edge, tags.update("k", change))
+            await edge.edge.sync()
+        assert set(await tags.get("k")) == elements - {"7"} | {"x"}
+        with pytest.raises(TooLarge, match="split it"):
+            await on(edge, tags.put("other", elements | {"x"}))
 
 
 async def test_a_clock_a_year_ahead_does_not_win() -> None:
