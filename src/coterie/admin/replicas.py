@@ -90,6 +90,9 @@ class ReplicaNode(msgspec.Struct, frozen=True):
     refusal: str
     """Why it does not accept changes."""
     disk_bytes: int | None
+    bytes_sent: int | None = None
+    """To other replicas and to callers, since its start."""
+    bytes_received: int | None = None
 
 
 class Replication(msgspec.Struct, frozen=True):
@@ -158,7 +161,7 @@ class Survey:
                     peer for peer, link in own.peers.items() if link.failing and peer in self.reports
                 )
                 refusal = own.disk_problem or max((e.problem for e in links if not e.failing), default="")
-                yield ReplicaNode(name, "up", 0, cut, refusal, own.disk_bytes)
+                yield ReplicaNode(name, "up", 0, cut, refusal, own.disk_bytes, *own.traffic)
 
     def holders(self, log: str) -> list[str]:
         """Return the nodes that should have a log, including lost ones that nobody has replaced."""

@@ -124,7 +124,7 @@ class EdgeBlock(Block):
             function: object = job.function
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.
                 self._jobs.run(
-                    f"the schedule of {job.name!r}", JobRunner(_unjournaled(job), self._schedules).run
+                    f"the schedule of {job.name!r}", JobRunner(_at_most_once(job), self._schedules).run
                 )
 
     async def retire(self) -> None:
@@ -161,11 +161,11 @@ class EdgeBlock(Block):
         )
 
 
-def _unjournaled(job: Job) -> Job:
-    """Return the job without a journal: no commit can span the edge's file and the centre's engine."""
+def _at_most_once(job: Job) -> Job:
+    """Return the job without a journal, which cannot span the edge and the centre, and so without retries."""
 
     async def run(tick: Tick) -> object:
         current().execution = None
         return await job.run(tick)
 
-    return Job(job.name, run, job.schedule, job.policy)
+    return Job(job.name, run, job.schedule, msgspec.structs.replace(job.policy, tries=1, crashed="leave"))

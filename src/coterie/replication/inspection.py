@@ -74,6 +74,8 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     disk_bytes: int
     disk_problem: str
     census: Census | None
+    traffic: tuple[int, int]
+    """The bytes that it has sent and received."""
 
 
 def missing(seen: Mapping[int, int], wanted: Mapping[int, int]) -> int:
@@ -121,7 +123,8 @@ class Inspector:
             for name, peer in self._sync.peers.items()
         }
         census = self._census if with_census else None
-        return ReplicaReport(self._logs(), peers, self._disk_bytes(), journal.problem, census)
+        traffic = self._counters.bytes_sent, self._counters.bytes_received
+        return ReplicaReport(self._logs(), peers, self._disk_bytes(), journal.problem, census, traffic)
 
     def _disk_bytes(self) -> int:
         try:

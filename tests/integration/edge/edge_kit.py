@@ -65,6 +65,10 @@ class Office:
     async def order(self, key: str) -> int:
         return await stock.update(key, lambda count: count + 1, default=0)
 
+    @idempotent
+    async def count(self, key: str) -> None:
+        await add(key)
+
     async def follow(self) -> AsyncIterator[int]:
         yield 1
 

@@ -85,10 +85,14 @@ async def test_a_slow_call_delays_nothing_and_outcomes_are_true() -> None:
 
 async def test_local_services_run_offline_but_actors_never_run_on_an_edge() -> None:
     async with Halls() as c:
-        edge = await c.again(await c.add_edge("a", ""), local_services="Office")
+        edge = await c.again(await c.add_edge("a", "counts"), local_services="Office")
         await edge.edge.sleep()
         with c.on(edge):
             assert (await office.where())[0] == "a"
+            for _ in range(2):
+                with idempotency_key("k"):
+                    await office.count("a/1")
+            assert (await counts.get("a/1")).value == 1
         async with connect(app, config=edge.config):
             with pytest.raises(Unsupported, match="hosts no actors"):
                 await app.client(Tally).for_key("k").add()

@@ -28,6 +28,8 @@ from coterie import (
     as_tenant,
 )
 from coterie.admin.edges import edges
+from coterie.admin.replicas import replication
+from coterie.coordination.schedule import Tick
 from coterie.edge import client, copy, feeds, this_edge
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
@@ -60,6 +62,9 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
         )
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
         assert not any(each.runtime.block(ReplicationBlock).counters.state_joins for each in c.nodes)
+        assert all(
+            each.bytes_sent and each.bytes_received for each in (await replication(c.nodes[0].runtime)).nodes
+        )
         (listed,) = await edges(c.nodes[0].runtime)
         assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])
         assert 0 < listed.bytes_sent <= edge.edge.status().bytes_sent
@@ -348,6 +353,21 @@ async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> Non
         assert set(await tags.get("k")) == elements - {"7"} | {"x"}
         with pytest.raises(TooLarge, match="split it"):
             await on(edge, tags.put("other", elements | {"x"}))
+
+
+async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
+    app, ticks = App("once"), list[float]()
+    limits = app.map("limits", int)
+
+    @app.every(1)
+    async def measure(tick: Tick) -> None:
+        ticks.append(tick.due)
+        await limits.get("k")
+
+    with TemporaryDirectory() as data:
+        async with Node(app, NodeConfig(edge="ws://127.0.0.1:1", data=data, http="off")):
+            await until(lambda: len(ticks) > 1)
+    assert ticks[0] != ticks[1]
 
 
 async def test_a_clock_a_year_ahead_does_not_win() -> None:
