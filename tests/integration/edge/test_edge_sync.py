@@ -30,7 +30,7 @@ from coterie import (
 from coterie.admin.edges import edges
 from coterie.admin.replicas import replication
 from coterie.coordination.schedule import Tick
-from coterie.edge import client, copy, feeds, this_edge
+from coterie.edge import block, client, copy, feeds, this_edge
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.edge.registry import Registry
@@ -174,11 +174,29 @@ async def test_a_removal_waits_until_the_node_has_what_it_removes() -> None:
             assert not set(await on(c.nodes[1], tags.get("a/1")))
 
 
+async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
+    app, ticks = App("once"), list[float]()
+    limits = app.map("limits", int)
+
+    @app.every(1)
+    async def measure(tick: Tick) -> None:
+        if edge := this_edge():
+            ticks.append(tick.due)
+            await edge.sleep()
+            await limits.get("k")
+
+    async with Cluster(app, nodes=1, edge_maps="limits") as c:
+        await c.add_edge("a", "")
+        await until(lambda: len(ticks) > 1)
+    assert ticks[0] != ticks[1]
+
+
 @slow
 @pytest.mark.parametrize(
     ("test", "function", "old", "new"),
     [
         (test_an_absent_edge_holds_nothing_back_and_a_reset_stays, copy.Copy.rebase, " | resets", ""),
+        (test_a_tick_that_fails_offline_is_not_repeated, block._at_most_once, "tries=1", "tries=2"),
         (
             test_a_changed_subscription_deletes_nothing_and_loses_nothing,
             copy.Copy.narrow,
@@ -353,21 +371,6 @@ async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> Non
         assert set(await tags.get("k")) == elements - {"7"} | {"x"}
         with pytest.raises(TooLarge, match="split it"):
             await on(edge, tags.put("other", elements | {"x"}))
-
-
-async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
-    app, ticks = App("once"), list[float]()
-    limits = app.map("limits", int)
-
-    @app.every(1)
-    async def measure(tick: Tick) -> None:
-        ticks.append(tick.due)
-        await limits.get("k")
-
-    with TemporaryDirectory() as data:
-        async with Node(app, NodeConfig(edge="ws://127.0.0.1:1", data=data, http="off")):
-            await until(lambda: len(ticks) > 1)
-    assert ticks[0] != ticks[1]
 
 
 async def test_a_clock_a_year_ahead_does_not_win() -> None:
