@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ..background import cancel_and_wait
 from ..context import current
-from ..crdt import EMPTY, Delta, Dot, Entries, VersionVector, merge
+from ..crdt import EMPTY, Dot, Entries, VersionVector, merge
 from ..errors import CoterieError, DeadlineExceeded, NotHereYet, Outcome, Unavailable
 from ..runtime import Operations
 from .local import LocalReplica, Row, State
@@ -115,9 +115,8 @@ class Access:
                 await cancel_and_wait(tasks)
         if len(answers) < quorum:
             self._block.counters.quorum_failures += quorum > 1
-            raise self._too_few(
-                name, f"{len(answers)} of the {quorum} replicas needed to read {key!r} answered", problems
-            )
+            who = f"{len(answers)} of the {quorum} replicas needed to read" if quorum > 1 else "no replica of"
+            raise self._too_few(name, f"{who} {key!r} answered", problems)
         return await self._merge(name, answers)
 
     async def _merge(self, name: str, answers: dict[Source, State]) -> State:
@@ -169,18 +168,7 @@ class Access:
         unreachable = self._too_few(name, f"no replica of {key!r} answered", problems)
         if hints is None:
             raise unreachable
-
-        def blindly(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-            delta, entries = mutate(entries, dot)
-            if delta is None or all(content is None for _, _, content in delta.changes):
-                raise unreachable  # A removal takes only what it sees, so it would be lost without notice.
-            return delta, entries
-
-        # Hinted hand-off: this node's own copy of the partition keeps the change until the owners have it.
-        entries, _ = await hints.log(name).write(key, blindly)
-        self._block.counters.updates += 1
-        self._block.counters.hinted_writes += 1
-        return entries, hints.log(name).seen
+        return await hints.hint(name, key, mutate, unreachable)
 
     async def confirm(self, nodes: Sequence[str], name: str, key: str, quorum: int) -> None:
         """Wait until `quorum` replicas, and this node's if it has one, have what one of `nodes` has."""

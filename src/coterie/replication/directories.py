@@ -62,6 +62,7 @@ class Orphans:
         self._storage = storage
         self._unused: dict[Path, bytes] = {}
         self._roster = roster
+        self._unused_at_start = dict(self._find())
 
     async def adopt(self) -> None:
         """Merge each replica that has been unused since the last call, unless it was merged before."""
@@ -73,14 +74,16 @@ class Orphans:
             if settled and storage.meta.get(key) != files:
                 await self._merge(directory)
                 await storage.put_meta(key, files)
-        # A node that is away has nothing more to hand off once its files are merged.
-        merged = {
-            storage.meta.get(f"adopted-id/{directory.name}")
-            for directory, files in self._unused.items()
-            if storage.meta.get(f"adopted/{directory.name}") == files
-        }
-        for record in list(self._roster.records.values()):
-            if record.state is ReplicaState.AWAY and record.id.encode() in merged:
+            if settled:
+                self._retire(directory, files)
+
+    def _retire(self, directory: Path, files: bytes) -> None:
+        """Count the node of a merged directory as stopped, so that nobody waits for its partitions."""
+        id_ = self._storage.meta.get(f"adopted-id/{directory.name}", b"").decode()
+        for record in [each for each in self._roster.records.values() if id_ and each.id == id_]:
+            # A node that has died beside running ones is probably about to restart.
+            gone = record.state is ReplicaState.AWAY or self._unused_at_start.get(directory) == files
+            if gone and record.claims and record.name != self._roster.me:
                 self._roster.mark(record.name, ReplicaState.STOPPED)
 
     def _find(self) -> Iterator[tuple[Path, bytes]]:

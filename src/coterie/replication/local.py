@@ -11,8 +11,8 @@ from functools import partial
 from typing import TypeAlias
 
 from ..background import wait_at_most
-from ..crdt import Dot, Entries, VersionVector, unpack
-from ..errors import Outcome, Overloaded, Unavailable
+from ..crdt import Delta, Dot, Entries, VersionVector, unpack
+from ..errors import CoterieError, Outcome, Overloaded, Unavailable
 from .log import Mutator, ReplicaLog
 from .messenger import Counters
 from .roster import Roster
@@ -126,6 +126,22 @@ class LocalReplica:
         if quorum > 1 or ("#" in name and self._roster.replicas(name) == 1):
             await self._replicated(log, dot, quorum, wait_s)
         return entries, log.seen
+
+    async def hint(self, name: str, key: str, mutate: Mutator, refusal: CoterieError) -> State:
+        """Keep a change in this node's copy of a partition until the owners have it, or raise `refusal`."""
+
+        def blindly(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, entries = mutate(entries, dot)
+            if delta is None or all(content is None for _, _, content in delta.changes):
+                raise refusal  # A removal takes only what it sees, so it would be lost without notice.
+            return delta, entries
+
+        if not self._sync.placement.is_known:
+            raise refusal
+        entries, _ = await self.log(name).write(key, blindly)
+        self._counters.updates += 1
+        self._counters.hinted_writes += 1
+        return entries, self.log(name).seen
 
     async def _replicated(self, log: ReplicaLog, dot: Dot | None, quorum: int, wait_s: float) -> None:
         # If nothing has changed, the caller still counts on the state that made the change unnecessary.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from ..errors import CoterieError, Outcome, Unavailable
 from ..ports.store import Commit
 from ..runtime import Execution, Step
 from ..state.fencing import commit_fenced
-from .receipts import new_receipt, with_receipt
+from .receipts import new_receipt, time_of, with_receipt
 
 if TYPE_CHECKING:
     from .access import Access
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 __all__ = ["Once"]
 
 _log = logging.getLogger("coterie.replication")
+
+RESTART_S = 15.0
+"""How long after an interrupted update its next attempt waits for the replicas that do not answer."""
 
 
 class Once:
@@ -93,10 +97,19 @@ class Once:
                     return await block.messenger.ask(roster.records[name], "receipt", receipt, str)
             return "maybe"
 
-        names = roster.sharers(mapping.log_name(key))
-        answers = dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
-        found = [name for name in names if answers[name] == "yes"]
-        if not found and (unsure := [name for name in names if answers[name] != "no"]):
+        # A node that was killed is often back within seconds.
+        now = asyncio.get_running_loop().time
+        age_s = max(0, block.clock.now() - time_of(receipt))
+        until = now() + min(RESTART_S - age_s, ((current().deadline or math.inf) - now()) / 2)
+        while True:
+            names = roster.sharers(mapping.log_name(key))
+            answers = dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
+            found = [name for name in names if answers[name] == "yes"]
+            unsure = [name for name in names if answers[name] != "no"]
+            if found or not unsure or now() >= until:
+                break
+            await asyncio.sleep(0.25)
+        if unsure and not found:
             block.counters.possible_duplicates += 1
             _log.warning(
                 "an update of %s may count twice: it was interrupted, and %s cannot say if it was stored",

@@ -53,6 +53,12 @@ class Placement:
         return [name for name in sorted(self.claimed) if not (self.is_complete(name) and self._owns(name))]
 
     @property
+    def is_known(self) -> bool:
+        """Whether the holders know that this node runs. Otherwise no read would look here for hints."""
+        views = (peer.views.get(name) for peer in self._sync.peers.values() for name in self._logs)
+        return bool(self._complete) or any(view and view.complete for view in views)
+
+    @property
     def awaits_release(self) -> bool:
         """Whether a former owner that answers still claims one of this node's partitions."""
         holders, owners = self._roster.holders, self._roster.owners

@@ -13,7 +13,7 @@ from ..crdt import Delta
 from ..ports import Entropy
 from .history import Change
 
-__all__ = ["Receipts", "new_receipt", "with_receipt"]
+__all__ = ["Receipts", "new_receipt", "time_of", "with_receipt"]
 
 MAX_RECEIPTS = 50_000
 _BYTES = 16
@@ -23,6 +23,11 @@ _NO_EFFECT = ENCODER.encode(()) + ENCODER.encode(None)
 def new_receipt(now_s: float, entropy: Entropy) -> bytes:
     """Return a unique receipt. Receipts sort by time."""
     return b"o" + int(now_s * 1000).to_bytes(6) + entropy.secret(_BYTES - 7)
+
+
+def time_of(receipt: bytes) -> float:
+    """Return when a receipt was made, in seconds since 1970."""
+    return int.from_bytes(receipt[1:7]) / 1000
 
 
 def with_receipt(delta: Delta, receipt: bytes) -> Delta:

@@ -27,6 +27,7 @@ from coterie import (
 from coterie.replication import receipts
 from coterie.replication.once import Once
 from coterie.replication.storage import Storage
+from coterie.replication.sync import Synchronizer
 
 
 @pytest.mark.parametrize("layout", [{}, {"replicas": 2}, {"consistency": "causal"}], ids=str)
@@ -129,6 +130,20 @@ async def test_the_next_owner_finds_the_update_or_warns(
     await run.begin("ab")
     site.world.crash(run.host)
     await run.ends_with_one("ab".strip(run.host), warnings=not stored)
+
+
+@simulated
+async def test_the_next_owner_waits_for_a_node_that_restarts(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Interrupted(site, monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(Synchronizer, "_owed", lambda *_: ())  # Only one disk has the update.
+        await run.begin("ab")
+        site.world.crash(run.host)
+    await asyncio.sleep(10)
+    await site.start(run.host, run.app)
+    await run.ends_with_one("ab".strip(run.host))
 
 
 def test_a_replica_knows_which_receipts_it_may_have_dropped(monkeypatch: pytest.MonkeyPatch) -> None:

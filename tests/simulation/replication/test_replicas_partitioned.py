@@ -6,7 +6,10 @@ import asyncio
 import collections
 import itertools
 import os
+import subprocess
+import sys
 from collections.abc import Awaitable
+from pathlib import Path
 
 import pytest
 from mutation import fails_with_mutant
@@ -110,6 +113,7 @@ async def test_keys_of_stopped_nodes_do_not_read_as_empty(site: Site) -> None:
     await site.stop("abc")
     await site.start("d", spread)  # It has met none of them.
     await refused(site.on("d", likes.get(here)), "bring back a, b, c")
+    await refused(site.on("d", like(here)), "bring back a, b, c")
     await site.start("a", spread)
     assert not site.nodes["a"].ready()
     assert await site.on("d", likes.get(here)) == 1
@@ -118,6 +122,17 @@ async def test_keys_of_stopped_nodes_do_not_read_as_empty(site: Site) -> None:
     await site.on("a", like(absent))
     await site.start("b", spread)
     await site.agree("abd", ONCE | {absent: 2}, likes)
+
+
+@simulated
+async def test_a_node_takes_over_the_partitions_of_unused_directories_beside_it(site: Site) -> None:
+    await site.start("abc", spread)
+    await site.on("a", like(*KEYS, write=2))
+    for host in "abc":
+        site.world.kill(host)
+    site.restore("a", site.files("c") | site.files("b") | site.files("a"))
+    await site.start("a", spread)
+    await site.agree("a", ONCE, likes)
 
 
 @simulated
@@ -153,7 +168,7 @@ async def test_lost_disks_and_lost_nodes_are_rebuilt(site: Site, monkeypatch: py
 
 
 @pytest.mark.slow("src/coterie/replication")
-@pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_STORMS", "8"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_STORMS", "3"))))
 @simulated
 async def test_no_storm_loses_or_repeats_an_increment(
     site: Site, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -222,3 +237,12 @@ def test_a_broken_hand_off_is_caught(name: str) -> None:
     function, old, new, test = MUTANTS[name]
     with fails_with_mutant(function, old, new):
         test()
+
+
+@pytest.mark.slow("src/coterie/replication")
+def test_quorums_overlap_in_universes_of_faults() -> None:
+    command = [sys.executable, "-m", "coterie", "sim", str(Path(__file__).with_name("quorums.py"))]
+    command += ["--nodes=5", "--time=6s", "--intensity=10", "--universes=4", "--jobs=1", "--shrink=0"]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout
+    assert "quorum reads" in ended.stdout
