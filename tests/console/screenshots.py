@@ -57,7 +57,8 @@ def shoot_demo() -> None:
     with running_demo() as (consoles, play), chromium() as browser:
         play(3)
         page = browser.new_page(base_url=consoles["berlin"], viewport={"width": 1280, "height": 860})
-        shoot(page, "maps", IMAGES / "console-maps.png")
+        for view in ("demo", "maps"):
+            shoot(page, view, IMAGES / f"console-{view}.png")
 
 
 def main() -> None:

@@ -415,7 +415,15 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
 
 def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page) -> None:
     with running_demo() as (consoles, play):
+        page.goto(f"{consoles['berlin']}#demo")
+        expect(page.get_by_role("link", name="CAP demo")).to_be_visible()
+        reads = panel(page, "What each node reads")
+        expect(row(reads, "stock").locator("td")).to_contain_text(["2 left"] * 3)
         play(3)
+        expect(page.locator("h1")).to_have_text("Causal keeps its order.")
+        expect(row(reads, "stock").locator("td")).to_contain_text(["1 left", "1 left", "Refused"])
+        expect(row(reads, "carts").locator("td")).to_contain_text(["milk", "milk", "honey"])
+        expect(row(page, "Bob reloads")).to_contain_text("refused: not_here_yet")
         cart = row(panel(page, "Values of carts"), "ada").locator("code")
         page.goto(f"{consoles['berlin']}#maps")
         expect(page.locator("h1")).to_have_text("sydney cannot be reached.")
@@ -424,9 +432,14 @@ def test_the_demo_shows_each_side_of_its_partition_and_then_agreement(page: Page
         page.goto(f"{consoles['sydney']}#maps")  # This node has no engine now.
         expect(page.locator("h1")).to_have_text("berlin and paris cannot be reached.")
         expect(cart).to_have_text(['["honey"]'])
+        expect(row(panel(page, "Maps"), "stock")).to_contain_text("Unavailable on sydney")
         play(1)
         expect(page.locator("h1")).to_have_text("All replicas agree.")
         expect(cart).to_contain_text(["honey"] * 3)
+        expect(row(panel(page, "Maps"), "stock")).to_contain_text("in the engine")
+        page.get_by_role("link", name="CAP demo").click()
+        expect(page.locator("h1")).to_have_text("The link is back. All agree.")
+        expect(reads.locator("ins")).to_have_count(0)
 
 
 def test_a_conflict_is_shown_and_an_unreachable_replica_can_be_forgotten(page: Page, shop: Shop) -> None:

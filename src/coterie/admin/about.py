@@ -10,6 +10,7 @@ from ..errors import CoterieError
 from ..runtime import Runtime
 from ..version import __version__
 from .chaos import faults
+from .demo import demo_progress
 from .registry import query
 
 __all__ = ["About", "about"]
@@ -25,6 +26,8 @@ class About(msgspec.Struct, frozen=True):
     node: str
     chaos: bool
     """Whether faults can be injected."""
+    demo: bool
+    """Whether `coterie demo` started this node."""
     time: float
     principal: str = ""
     may_act: bool = True
@@ -37,5 +40,5 @@ async def about(runtime: Runtime) -> About:
     with suppress(CoterieError):
         await faults(runtime)
         chaos = True
-    app = runtime.app
-    return About(app.name, app.target, __version__, runtime.name, chaos, runtime.ports.clock.time())
+    app, demo = runtime.app, await demo_progress(runtime) is not None
+    return About(app.name, app.target, __version__, runtime.name, chaos, demo, runtime.ports.clock.time())

@@ -17,6 +17,7 @@ from ..ports.store import validate_prefix
 from ..replication.block import ReplicationBlock
 from ..replication.inspection import ReplicaReport, missing
 from ..replication.maps import MergedMap
+from ..replication.messenger import Counters
 from ..replication.roster import Replica, ReplicaState
 from ..replication.table import decode_rows
 from ..runtime import Runtime
@@ -90,9 +91,10 @@ class ReplicaNode(msgspec.Struct, frozen=True):
     refusal: str
     """Why it does not accept changes."""
     disk_bytes: int | None
-    bytes_sent: int | None = None
-    """To other replicas and to callers, since its start."""
-    bytes_received: int | None = None
+    lost_engine: bool = False
+    """Whether it runs without a lease in the engine. Its strong maps most likely refuse all operations."""
+    counters: Counters | None = None
+    """Since its start: bytes sent and received, refused sessions, repairs and so on."""
 
 
 class Replication(msgspec.Struct, frozen=True):
@@ -161,7 +163,9 @@ class Survey:
                     peer for peer, link in own.peers.items() if link.failing and peer in self.reports
                 )
                 refusal = own.disk_problem or max((e.problem for e in links if not e.failing), default="")
-                yield ReplicaNode(name, "up", 0, cut, refusal, own.disk_bytes, *own.traffic)
+                yield ReplicaNode(
+                    name, "up", 0, cut, refusal, own.disk_bytes, not own.has_lease, own.counters
+                )
 
     def holders(self, log: str) -> list[str]:
         """Return the nodes that should have a log, including lost ones that nobody has replaced."""

@@ -185,9 +185,12 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
                 "behind": _number(copy.behind, "yellow"),
                 "lag": _lag(copy.lag_s),
             }
+            if chosen.consistency == "causal" and node.counters:
+                row["sessions refused"] = _number(node.counters.sessions_refused, "yellow")
             if chosen.replicas:
                 row |= {"partitions": _number(copy.partitions), "hints": _number(copy.hints, "yellow")}
-        problem = node.refusal or (f"cannot reach {listed(node.cannot_reach)}" if node.cannot_reach else "")
+        cut = node.cannot_reach + ["the engine"] * node.lost_engine
+        problem = node.refusal or (f"cannot reach {listed(cut)}" if cut else "")
         disk = "" if chosen or node.disk_bytes is None else decimal(node.disk_bytes)
         rows.append(row | {"disk": disk, "problem": problem and (problem, "red")})
     _print(rows)

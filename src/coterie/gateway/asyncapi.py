@@ -66,7 +66,13 @@ def _browser_channel(path: str, value: Schema) -> Json:
         "description": "A WebSocket of the gateway. A plain GET returns server-sent events.",
         "bindings": {"ws": {"method": "GET", "query": {"type": "object", "properties": query}}},
         "messages": {
-            **message("message", "An event.", key=_TEXT, time={**_TEXT, "format": "date-time"}, value=value),
+            **message(
+                "message",
+                "An event. With causal maps, `seen` has the session of its publisher.",
+                key=_TEXT,
+                time={**_TEXT, "format": "date-time"},
+                value=value,
+            ),
             **message("heartbeat", "Sent first, and while there are no events."),
             **message("gap", "The client misses some events.", reason=_TEXT),
             **message("error", "Why the stream ends.", problem={"type": "object"}),

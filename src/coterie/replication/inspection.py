@@ -14,10 +14,12 @@ import msgspec
 from ..background import Background
 from ..crdt import VersionVector, conflicts, is_absent, unpack
 from ..errors import Overloaded, Unavailable
+from ..membership import MembershipBlock
 from ..telemetry import Family
 from ..telemetry.metrics import counter, counters, gauge, gauges
 from .history import Numbers
 from .log import ReplicaLog
+from .messenger import Counters
 from .roster import ReplicaState
 from .storage import Storage, family_of
 from .sync import Peer, Synchronizer
@@ -74,8 +76,8 @@ class ReplicaReport(msgspec.Struct, frozen=True):
     disk_bytes: int
     disk_problem: str
     census: Census | None
-    traffic: tuple[int, int]
-    """The bytes that it has sent and received."""
+    counters: Counters
+    has_lease: bool
 
 
 def missing(seen: Mapping[int, int], wanted: Mapping[int, int]) -> int:
@@ -94,6 +96,7 @@ class Inspector:
         self._started = self._clock.time()
         self._storage, self._sync, self._roster = storage, sync, block.roster
         self._counters, self._background = messenger.counters, background
+        self._membership = block.runtime.block(MembershipBlock).membership
         self._census: Census | None = None
         self._counted = self._rest_until = 0.0
         self._counting: asyncio.Task[None] | None = None
@@ -123,8 +126,15 @@ class Inspector:
             for name, peer in self._sync.peers.items()
         }
         census = self._census if with_census else None
-        traffic = self._counters.bytes_sent, self._counters.bytes_received
-        return ReplicaReport(self._logs(), peers, self._disk_bytes(), journal.problem, census, traffic)
+        return ReplicaReport(
+            self._logs(),
+            peers,
+            self._disk_bytes(),
+            journal.problem,
+            census,
+            self._counters,
+            self._membership.joined,
+        )
 
     def _disk_bytes(self) -> int:
         try:

@@ -9,32 +9,16 @@ from typing import Any
 
 import msgspec
 
+from ...admin.demo import DemoCheck, DemoProgress, DemoReply, Scene, progress_file
 from ...admin.text import span
-from .cluster import FAR, NODES, PATIENCE_S, DemoCluster, Reply, Visitor
+from .cluster import FAR, NODES, PATIENCE_S, DemoCluster, Visitor
 
-__all__ = ["MAPS", "SCENES", "Cap", "Check", "Scene"]
+__all__ = ["Cap"]
 
-MAPS = {"stock": "strong", "carts": "eventual", "comments": "causal"}
+_MAPS = {"stock": "strong", "carts": "eventual", "comments": "causal"}
 _QUESTION, _ANSWER, _ASIDE = "Does it whistle?", "Yes, loudly.", "Mine is red."
 _NEAR, _BESIDE = NODES[:2]
 _POLL_S = 0.15
-
-
-class Scene(msgspec.Struct, frozen=True, tag_field="event", tag="scene"):
-    """A part of the demo begins. `map` is the one to look at."""
-
-    title: str
-    explanation: str
-    map: str = ""
-
-
-class Check(msgspec.Struct, frozen=True, tag_field="event", tag="check"):
-    """What was tried on `node`, what was `observed`, and whether that keeps the promise."""
-
-    node: str
-    what: str
-    observed: str
-    ok: bool
 
 
 class Cap:
@@ -43,12 +27,12 @@ class Cap:
     def __init__(
         self,
         cluster: DemoCluster,
-        tell: Callable[[Scene | Check], None],
+        tell: Callable[[Scene | DemoCheck], None],
         pause: Callable[[bool], Awaitable[None]],
     ) -> None:
-        self.values: dict[str, dict[str, Reply]] = {name: {} for name in MAPS}
-        """The latest answer to a read, by map and node."""
-        self.checks: list[Check] = []
+        self.progress: DemoProgress = DemoProgress(
+            NODES, _MAPS, {name: {} for name in _MAPS}, list(_SCENES), []
+        )
         self._cluster = cluster
         self._tell = tell
         self._pause = pause
@@ -57,30 +41,39 @@ class Cap:
 
     async def play(self) -> None:
         """Play until the end, or until the end of a scene in which a check has failed."""
-        readers = [asyncio.create_task(self._keep_reading(name, node)) for name in MAPS for node in NODES]
+        tasks = [asyncio.create_task(self._keep_reading(name, node)) for name in _MAPS for node in NODES]
+        tasks.append(asyncio.create_task(self._keep_saving()))
         try:
-            for scene, act in SCENES.items():
+            for scene, act in _SCENES.items():
+                self.progress.checks.append([])
                 self._tell(scene)
                 await act(self)
-                if not all(each.ok for each in self.checks):
+                if not all(each.ok for each in self.progress.checks[-1]):
                     return
                 await self._pause(True)
         finally:
-            for reader in readers:
-                reader.cancel()
-            await asyncio.gather(*readers, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _keep_saving(self) -> None:
+        file = progress_file(self._cluster.data)
+        while True:
+            (draft := file.with_suffix(".draft")).write_bytes(msgspec.json.encode(self.progress))
+            draft.replace(file)
+            await asyncio.sleep(_POLL_S)
 
     async def _keep_reading(self, name: str, node: str) -> None:
         while True:
-            reply = self.values[name][node] = await self._cluster.call(node, name)
+            reply = self.progress.values[name][node] = await self._cluster.call(node, name)
             if name == "comments" and not reply.error:
                 self._reads += 1
                 self._disordered += _ANSWER in reply.value and _QUESTION not in reply.value
             await asyncio.sleep(_POLL_S)
 
     async def _check(self, node: str, what: str, observed: str, *, ok: bool) -> None:
-        self.checks.append(Check(node, what, observed, ok))
-        self._tell(self.checks[-1])
+        self.progress.checks[-1].append(check := DemoCheck(node, what, observed, ok))
+        self._tell(check)
         await self._pause(False)
 
     async def _try(self, node: str, what: str, method: str, *, refusal: str = "", **arguments: Any) -> None:
@@ -95,7 +88,7 @@ class Cap:
 
         def wrong() -> list[str]:
             pairs = ((name, node) for name in wanted for node in nodes)
-            return [f"{m} on {n}" for m, n in pairs if self.values[m].get(n) != Reply(wanted[m])]
+            return [f"{m} on {n}" for m, n in pairs if self.progress.values[m].get(n) != DemoReply(wanted[m])]
 
         began = time.monotonic()
         while wrong() and time.monotonic() < began + PATIENCE_S:  # noqa: ASYNC110 - the readers poll, too
@@ -111,7 +104,8 @@ class Cap:
         await self._expect(NODES, "Every node reads the same", stock=2, carts=["tea"], comments=[])
 
     async def strong(self) -> None:
-        self._cluster.cut = True
+        self._cluster.set_link(cut=True)
+        self.progress.cut_off = FAR
         await self._try(FAR, "Sell a kettle", "restock", amount=-1, refusal="unavailable")
         await self._try(_NEAR, "Sell a kettle", "restock", amount=-1)
         await self._try(FAR, "Read the stock", "stock", refusal="unavailable")
@@ -131,7 +125,8 @@ class Cap:
         await self._try(FAR, "Bob reloads the page", "comments", visitor=self._bob, refusal="not_here_yet")
 
     async def healed(self) -> None:
-        self._cluster.cut = False
+        self._cluster.set_link(cut=False)
+        self.progress.cut_off = ""
         await self._expect(NODES, "The cart has the changes of both sides", carts=["honey", "milk"])
         await self._expect(NODES, "All three comments are there", comments=[_QUESTION, _ANSWER, _ASIDE])
         await self._expect(NODES, "Exactly one kettle was sold", stock=1)
@@ -140,7 +135,7 @@ class Cap:
         await self._check("all", "An answer without its question", observed, ok=not self._disordered)
 
 
-SCENES: dict[Scene, Callable[[Cap], Awaitable[None]]] = {
+_SCENES: dict[Scene, Callable[[Cap], Awaitable[None]]] = {
     Scene(
         "Connected",
         "Three processes run the same program, with one map of each consistency. While the network works, "

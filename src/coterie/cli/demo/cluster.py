@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from ...admin.demo import DemoReply
 from ...engines.system import SystemClock, SystemEntropy
 from ...engines.tcp import TcpWire
 from ...errors import Outcome, Unavailable
@@ -29,19 +30,12 @@ from ..supervisor import Child, Supervisor
 from .node import VARIABLE, Plan
 from .remote_store import handlers_of
 
-__all__ = ["FAR", "NODES", "PATIENCE_S", "DemoCluster", "Reply", "Visitor"]
+__all__ = ["FAR", "NODES", "PATIENCE_S", "DemoCluster", "Visitor"]
 
 NODES = ("berlin", "paris", "sydney")
 FAR = "sydney"
 """The node that reaches the others, and the database, only through the link."""
 PATIENCE_S = 120.0
-
-
-class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a node answered over HTTP: a value, or the code of an error."""
-
-    value: Any = None
-    error: str = ""
 
 
 @dataclass
@@ -60,13 +54,8 @@ class DemoCluster:
         self._link = Link()
         self._output: deque[str] = deque(maxlen=10)
 
-    @property
-    def cut(self) -> bool:
-        """Whether the link lets no byte pass."""
-        return self._link.conditions.cut
-
-    @cut.setter
-    def cut(self, cut: bool) -> None:
+    def set_link(self, *, cut: bool) -> None:
+        """Stop all bytes between the two sides, or let them pass again."""
         self._link.set(Conditions(cut=cut))
 
     @asynccontextmanager
@@ -141,7 +130,9 @@ class DemoCluster:
             error.add_note(line)
         raise error
 
-    async def call(self, node: str, method: str, visitor: Visitor | None = None, **arguments: Any) -> Reply:
+    async def call(
+        self, node: str, method: str, visitor: Visitor | None = None, **arguments: Any
+    ) -> DemoReply:
         """Call a method of the shop at the HTTP gateway of `node`."""
         url, body, visitor = urlsplit(self.children[node].url), json.dumps(arguments), visitor or Visitor()
         head = [f"POST /Shop/{method} HTTP/1.0", f"host: {url.netloc}", "content-type: application/json"]
@@ -156,5 +147,5 @@ class DemoCluster:
             visitor.seen = parse_headers(response).get("coterie-seen", visitor.seen)
             value = json.loads(response.read() or "null")
         except (OSError, ValueError, HTTPException):
-            return Reply(error="no_answer")
-        return Reply(value) if status.startswith(b"2") else Reply(error=value["code"])
+            return DemoReply(error="no_answer")
+        return DemoReply(value) if status.startswith(b"2") else DemoReply(error=value["code"])

@@ -21,10 +21,11 @@ from rich.live import Live
 from rich.spinner import Spinner
 from rich.text import Text
 
+from ...admin.demo import DemoCheck, Scene
 from ...errors import CoterieError, Outcome
 from ..options import Command, Group, as_json, epilog, run_async
 from ..output import echo, print_json, prints_unicode
-from .cap import Cap, Check, Scene
+from .cap import Cap
 from .cluster import FAR, NODES, DemoCluster
 from .node import TARGET
 from .screen import picture, scene_text
@@ -82,10 +83,8 @@ class _Show:
         self._step, self._as_json = step, as_json
         self._cluster = DemoCluster()
         self._cap = Cap(self._cluster, self._tell, self._pause)
-        self._scene: Scene | None = None
-        self._checks: list[Check] = []
+        self._progress = self._cap.progress
         self._footer: list[str] = []
-        self._waiting = False
         self._spinner = Spinner("dots", "Starting three nodes")
         self._live: Live | None = None
         if sys.stdout.isatty() and prints_unicode() and not as_json:
@@ -94,7 +93,7 @@ class _Show:
             )
         self._paced = self._live is not None and not fast
 
-    async def run(self) -> list[Check]:
+    async def run(self) -> list[DemoCheck]:
         """Play the demo, and return its checks. A signal cancels it."""
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - it runs this
@@ -106,12 +105,12 @@ class _Show:
                 try:
                     await self._cap.play()
                 finally:
-                    self._footer, self._waiting = [], False
-        return self._cap.checks
+                    self._footer, self._progress.waiting = [], False
+        return [each for scene in self._progress.checks for each in scene]
 
     def _introduce(self) -> None:
         nodes, data = self._cluster.children, self._cluster.data
-        self._footer = [f"Console of {n}  {nodes[n].url}/console/#maps" for n in (NODES[0], FAR)]
+        self._footer = [f"Console of {n}  {nodes[n].url}/console/#demo" for n in (NODES[0], FAR)]
         self._footer.append(f"In another shell   coterie maps {TARGET} --data {shlex.quote(data)}")
         if self._as_json:
             facts = {name: {"http": child.url, "pid": child.pid} for name, child in nodes.items()}
@@ -119,15 +118,13 @@ class _Show:
         elif self._live is None:
             echo("\n".join(self._footer) + "\n")
 
-    def _tell(self, event: Scene | Check) -> None:
-        if isinstance(event, Check):
-            self._checks.append(event)
+    def _tell(self, event: Scene | DemoCheck) -> None:
+        if isinstance(event, DemoCheck):
             line = f"  {'ok' if event.ok else 'FAILED':4}{event.node:>7}: {event.what:41}{event.observed}"
         else:
-            finished = self._scene and scene_text(self._scene, self._checks)
-            self._scene, self._checks, line = event, [], event.title
-            if self._live is not None and finished is not None:
-                self._live.console.print(finished)
+            line, finished = event.title, len(self._progress.checks) - 2
+            if self._live is not None and finished >= 0:
+                self._live.console.print(scene_text(self._progress, finished))
         if self._as_json:
             print_json(event)
         elif self._live is None:
@@ -135,25 +132,25 @@ class _Show:
 
     async def _pause(self, scene_ended: bool) -> None:
         if scene_ended and self._as_json:
-            print_json({"event": "values", "cut": self._cluster.cut, **self._cap.values})
+            print_json({"event": "values", "cut": bool(self._progress.cut_off), **self._progress.values})
         elif scene_ended and self._live is None:
             echo("Press Enter to continue." * self._step)
         if scene_ended and self._step:
-            self._waiting = True
+            self._progress.waiting = True
             await _enter()
-            self._waiting = False
+            self._progress.waiting = False
         elif self._paced:
             await asyncio.sleep(_SCENE_S if scene_ended else _CHECK_S)
 
     def _draw(self) -> RenderableType:
-        if self._scene is None:
+        if not (checks := self._progress.checks):
             return self._spinner
-        room = [""] * (5 - len(self._checks))  # The picture stays in place while checks are added.
-        prompt = [Text("Press Enter to continue.", "bold cyan")] if self._waiting else []
+        room = [""] * (5 - len(checks[-1]))  # The picture stays in place while checks are added.
+        prompt = [Text("Press Enter to continue.", "bold cyan")] if self._progress.waiting else []
         return Lines(
-            scene_text(self._scene, self._checks),
+            scene_text(self._progress, len(checks) - 1),
             *room,
-            picture(self._cap.values, self._scene.map, cut=self._cluster.cut),
+            picture(self._progress),
             *(Text(line, "dim") for line in self._footer),
             *prompt,
         )

@@ -2,42 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from ...admin.demo import DemoCheck, DemoProgress, DemoReply
 from ..output import visible
-from .cap import MAPS, SCENES, Check, Scene
-from .cluster import FAR, NODES, Reply
+from .cluster import FAR, NODES
 
-__all__ = ["check_line", "picture", "scene_text"]
+__all__ = ["picture", "scene_text"]
 
 _WIDTH = 78
 _COLUMN = 17
 
 
-def scene_text(scene: Scene, checks: Sequence[Check]) -> RenderableType:
+def scene_text(progress: DemoProgress, index: int) -> RenderableType:
     """Return a scene with what has been checked so far."""
-    number = f"{list(SCENES).index(scene) + 1}/{len(SCENES)}  "
+    scene, checks = progress.scenes[index], progress.checks[index]
+    number = f"{index + 1}/{len(progress.scenes)}  "
     grid = Table.grid()
     grid.add_column(width=_WIDTH)
     grid.add_row(Text.assemble((number, "cyan"), (scene.title, "bold")))
     grid.add_row(Padding(Text(scene.explanation, "dim"), (0, 0, 0, len(number))))
-    return Group(grid, *map(check_line, checks), "")
+    return Group(grid, *map(_check_line, checks), "")
 
 
-def check_line(check: Check) -> Text:
-    """Return one check."""
+def _check_line(check: DemoCheck) -> Text:
     color = "red" if not check.ok else "yellow" if check.observed.startswith("refused") else "green"
     mark = ("  ✓  ", "green") if check.ok else ("  ✗  ", "bold red")
     return Text.assemble(mark, (f"{check.node:8}", "bold"), f"{check.what:41}", (check.observed, color))
 
 
-def picture(values: Mapping[str, Mapping[str, Reply]], focus: str, *, cut: bool) -> RenderableType:
-    """Return the network, and under each node what it reads. The map `focus` is highlighted."""
+def picture(progress: DemoProgress) -> RenderableType:
+    """Return the network, and under each node what it reads. The scene's map is highlighted."""
+    focus, cut = progress.scenes[len(progress.checks) - 1].map, bool(progress.cut_off)
     near = "".join(f"● {name} ".ljust(_COLUMN + 2, "━") for name in NODES[:2])
     link = ("╸ ✗ ╺━", "bold red") if cut else ("━━━━━━", "green")
     network = Text.assemble(
@@ -45,8 +46,8 @@ def picture(values: Mapping[str, Mapping[str, Reply]], focus: str, *, cut: bool)
     )
     network.highlight_words([*NODES, "database"], "bold default")
     lines = [network]
-    for name, consistency in MAPS.items():
-        replies = [values[name].get(node) for node in NODES]
+    for name, consistency in progress.maps.items():
+        replies = [progress.values[name].get(node) for node in NODES]
         known = [each.value for each in replies if each and not each.error]
         columns = [_cell(each, known, stacked=name == "comments") for each in replies]
         labels = [Text(consistency, "bold cyan" if name == focus else "bold"), Text(name, "dim")]
@@ -64,7 +65,7 @@ def picture(values: Mapping[str, Mapping[str, Reply]], focus: str, *, cut: bool)
     return Group(*lines, "")
 
 
-def _cell(reply: Reply | None, known: Sequence[object], *, stacked: bool) -> list[Text]:
+def _cell(reply: DemoReply | None, known: Sequence[object], *, stacked: bool) -> list[Text]:
     """Return the lines of one answer. An element that some node lacks is yellow."""
     if reply is None:
         return [Text("…", "dim")]

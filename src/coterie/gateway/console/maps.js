@@ -41,7 +41,12 @@ export function maps() {
         summary,
         chosen ? detail : prose('This page shows the replicas of `app.map(…, consistency="eventual")`.'),
       ),
-      panel("Maps", { note: `as ${about().node} sees them` }, mapTable(all, chosen), footer(cli("maps"))),
+      panel(
+        "Maps",
+        { note: `as ${about().node} sees them` },
+        mapTable(all, chosen, nodes),
+        footer(cli("maps")),
+      ),
       chosen && [replicaPanel(chosen, nodes), edgePanel(chosen), valuePanel(chosen)],
     ];
   });
@@ -52,19 +57,21 @@ const figure = (value) => (value == null ? faint("unknown") : value ? number(val
 /** @param {number | undefined} seconds */
 const lag = (seconds) => (seconds ? duration(seconds) : faint("–"));
 
-/** @param {MapHealth[]} all @param {MapHealth | undefined} chosen */
-function mapTable(all, chosen) {
+/** @param {MapHealth[]} all @param {MapHealth | undefined} chosen @param {ReplicaNode[]} nodes */
+function mapTable(all, chosen, nodes) {
   /** @param {(map: MapHealth) => import("./dom.js").Content} cell @returns {typeof cell} */
   const merged = (cell) => (map) => map.consistency !== "strong" && cell(map);
   const name = merged(({ name }) => pick({ map: name, prefix: "", after: "" }, name));
   const replicas = merged(({ available = 0, wanted = 0 }) =>
     badge(available < wanted ? "fail" : "ok", `${available} of ${wanted}`),
   );
+  const alone = nodes.filter(({ lost_engine }) => lost_engine).map(({ name }) => name);
+  const engine = alone.length ? badge("fail", `Unavailable on ${list(alone)}`) : faint("in the engine");
   return table(all, { key: ({ name }) => name, current: chosen?.name, empty: "This app has no maps." }, [
     ["Map", (map) => name(map) || link(address("state", { map: map.name }), map.name), "wrap"],
     ["Consistency", ({ consistency }) => capitalize(consistency)],
     ["Values", ({ type }) => code(type), "wrap wide"],
-    ["Replicas", (map) => replicas(map) || faint("in the engine")],
+    ["Replicas", (map) => replicas(map) || engine, "wrap"],
     ["Keys", merged(({ keys }) => figure(keys)), "numeric wide"],
     ["Changes behind", merged(({ behind }) => figure(behind)), "numeric wide"],
     ["Lag", merged(({ lag_s }) => lag(lag_s)), "numeric wide"],
@@ -102,11 +109,12 @@ function edgePanel(map) {
 }
 
 /** @param {ReplicaNode} node */
-function nodeState({ state, silent_s, cannot_reach, refusal }) {
+function nodeState({ state, silent_s, cannot_reach, lost_engine, refusal }) {
   if (state === "stopped") return badge("pause", "Stopped");
   if (state === "unreachable") return [badge("fail", "Unreachable"), faint(` for ${duration(silent_s)}`)];
   if (refusal) return [badge("need", "Failing"), ` ${refusal}`];
-  return cannot_reach.length ? [badge("fail", "Cut off"), ` from ${list(cannot_reach)}`] : badge("ok", "Up");
+  const cut = lost_engine ? [...cannot_reach, "the engine"] : cannot_reach;
+  return cut.length ? [badge("fail", "Cut off"), ` from ${list(cut)}`] : badge("ok", "Up");
 }
 
 /** @param {MapHealth} map @param {ReplicaNode[]} nodes */

@@ -3,6 +3,7 @@
 import { actors } from "./actors.js";
 import { chaos } from "./chaos.js";
 import { config } from "./config.js";
+import { demo } from "./demo.js";
 import { errors } from "./errors.js";
 import { jobs } from "./jobs.js";
 import { maps } from "./maps.js";
@@ -27,8 +28,9 @@ export const VIEWS = [
   { name: "config", title: "Configuration", draw: config },
   { name: "errors", title: "Errors", draw: errors },
   { name: "chaos", title: "Chaos", draw: chaos },
+  { name: "demo", title: "CAP demo", draw: demo },
 ];
 
 export function menu() {
-  return VIEWS.filter((view) => view.name !== "chaos" || about().chaos);
+  return VIEWS.filter(({ name }) => (name !== "chaos" && name !== "demo") || about()[name]);
 }
