@@ -86,11 +86,8 @@ class Frontier:
         """Return the error for a session that is ahead of this copy."""
         message = f"{self._block.roster.me} has not yet received changes that this session has seen"
         hint = "try again or use another node; stale=True or the header Coterie-Stale allows stale reads"
-        peers = [each for each in self._sync.peers.values() if each.record.declares(CAUSAL)]
-        silent = [each.record.name for each in peers if each.failures]
-        if silent := silent or [
-            each.record.name for each in peers if each.record.state is ReplicaState.STOPPED
-        ]:
+        peers = self._sync.peers.items()
+        if silent := [name for name, peer in peers if peer.failures and peer.record.declares(CAUSAL)]:
             message += f", and cannot reach {', '.join(silent[:5])}"
             hint += "; if a node is gone for good, run `coterie maps forget`"
         return NotHereYet(message, hint=hint)

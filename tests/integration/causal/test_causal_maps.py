@@ -181,16 +181,6 @@ async def test_forged_tokens_cannot_block_the_search_for_lost_changes(
         await notes.get("key")
 
 
-async def test_the_error_names_a_stopped_node_that_may_have_the_change() -> None:
-    async with Cluster(app, nodes=2) as cluster:
-        await notes.put("key", "both", write=2)
-        await cluster.stop(1)
-        async with app.session(wait_s=0) as session:
-            session.advance([Dependency(7, 1)])
-            with pytest.raises(NotHereYet, match="cannot reach notes-2"):
-                await notes.get("key")
-
-
 @pytest.mark.parametrize(
     "options", [{"seen": "?"}, {"seen": b""}, {"seen": "é.\ud800"}, {"wait_s": -1}, {"wait_s": math.inf}]
 )
