@@ -63,7 +63,8 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
         assert not any(each.runtime.block(ReplicationBlock).counters.state_joins for each in c.nodes)
         assert all(
-            each.bytes_sent and each.bytes_received for each in (await replication(c.nodes[0].runtime)).nodes
+            each.counters.bytes_sent and each.counters.bytes_received
+            for each in (await replication(c.nodes[0].runtime)).nodes
         )
         (listed,) = await edges(c.nodes[0].runtime)
         assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])
