@@ -12,8 +12,9 @@ from ..errors import InvalidArgument, NotFound
 from ..ports.store import Check, Commit, Entry, Put
 from ..runtime import Runtime
 from ..runtime.reading import read_all
-from ..state.catalog import INDEX, UNIQUE, Catalog
+from ..state.catalog import Catalog
 from ..state.index_records import read_backfill
+from ..state.layout import INDEX, UNIQUE
 from .maps import find_map
 from .registry import action, find, query
 

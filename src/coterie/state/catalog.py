@@ -16,7 +16,7 @@ from ..membership import MembershipBlock
 from ..ports.store import Commit, Store
 from ..runtime import Runtime
 from .fencing import unapplied
-from .layout import Layout, Tags
+from .layout import UNIQUE, Layout, Tags
 
 if TYPE_CHECKING:
     from .expiry import Expiry
@@ -24,16 +24,10 @@ if TYPE_CHECKING:
     from .indexes import Index
     from .maps import StrongMap
 
-__all__ = ["CLAIM", "INDEX", "UNIQUE", "Catalog"]
+__all__ = ["Catalog"]
 
 T = TypeVar("T")
 
-INDEX = "index:"
-"""Starts the tag of an index in the layout. Its id follows."""
-UNIQUE = ":unique"
-"""Ends a second item in `Member.indexes` for an index that is unique."""
-CLAIM = "claim_terms"
-"""The question that other processes ask a node with a unique index."""
 _PROBE_S = 300.0
 
 
@@ -66,7 +60,7 @@ class Catalog:
         unique = [path + UNIQUE for path, index in self.indexes.items() if index.unique]
         runtime.indexes = (*self.indexes, *unique)
         if unique:
-            runtime.control.serve(CLAIM, tuple[str, Commit], self._answer)
+            runtime.control.serve("claim_terms", tuple[str, Commit], self._answer)
 
     @cached_property
     def _foreign(self) -> ForeignIndexes:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,12 +19,14 @@ from ..membership import Member
 from ..ports.store import Commit, Put
 from ..runtime import ask
 from ..runtime.reading import read_all
-from .catalog import CLAIM, INDEX, UNIQUE, Catalog
 from .fencing import unapplied
 from .index_records import IndexKeys
-from .layout import Tags
+from .layout import INDEX, UNIQUE, Tags
 from .maintenance import read_checked
 from .transactions import Transaction
+
+if TYPE_CHECKING:
+    from .catalog import Catalog
 
 __all__ = ["ForeignIndexes"]
 
@@ -106,7 +108,9 @@ class ForeignIndexes:
         first = runtime.ports.entropy.randbelow(len(index.enforcers))
         for address in (index.enforcers[first:] + index.enforcers[:first])[:_MAX_ASKED]:
             with suppress(CoterieError):
-                answer = await ask(runtime.channels[address], CLAIM, _ANSWER, timeout_s=_ASK_S, body=body)
+                answer = await ask(
+                    runtime.channels[address], "claim_terms", _ANSWER, timeout_s=_ASK_S, body=body
+                )
             if isinstance(answer, Commit):
                 return answer
             if answer:

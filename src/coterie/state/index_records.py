@@ -28,13 +28,14 @@ from ..codec.encryption import MissingKey
 from ..errors import AlreadyExists, Conflict, CorruptData, NotRunning, Outcome, Unavailable
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from ..runtime.reading import pages, read_all
-from .catalog import INDEX, Catalog
 from .fencing import unapplied
+from .layout import INDEX
 from .maintenance import concurrently, in_batches, read_checked, read_many
 from .terms import pointer, shortened, target
 from .transactions import Transaction
 
 if TYPE_CHECKING:
+    from .catalog import Catalog
     from .indexes import Index
     from .maps import StrongMap
 

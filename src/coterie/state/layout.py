@@ -41,12 +41,16 @@ from ..ports.store import (
 from ..runtime import Attempts
 from .fencing import unapplied
 
-__all__ = ["SPLIT", "Layout", "Tags", "layout_key", "read_tags"]
+__all__ = ["INDEX", "SPLIT", "UNIQUE", "Layout", "Tags", "layout_key", "read_tags"]
 
 Tags: TypeAlias = dict[str, list[str]]
 
 SPLIT = "split:"
 """Starts the tag of a split map. The name of the split follows, up to the next colon."""
+INDEX = "index:"
+"""Starts the tag of an index. Its id follows."""
+UNIQUE = ":unique"
+"""`Member.indexes` lists a unique index a second time, with this suffix."""
 LEASE_S = {Scope.PROCESS: 0.1, Scope.MACHINE: 0.25, Scope.NETWORK: 1.0}
 """All versions of Coterie must agree on these."""
 _DRIFT = 1.1
