@@ -99,6 +99,7 @@ def test_each_message_has_all_its_effects_once_or_none(lab: Lab) -> None:
                 lab.nodes["c"].kill()
                 await clients.progress("ab")
                 clients.gateways = ""
-            await asyncio.gather(*map(clients.check, KEYS))
+            for key in KEYS:
+                await clients.check(key)
 
     asyncio.run(main())

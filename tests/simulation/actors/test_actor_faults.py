@@ -45,8 +45,12 @@ async def fault_at(number: int, fault: Fault) -> None:
 @pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_a_fault_at_every_commit(fault: Fault) -> None:
-    for number in range(COMMITS + 1):
+    for number in range(1, COMMITS + 1):
         fault_at(number, fault)
+
+
+def test_the_number_of_commits() -> None:
+    fault_at(0, ("lost", 0))
 
 
 def a_nested_call_is_not_repeated() -> None:

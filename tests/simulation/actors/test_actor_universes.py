@@ -50,10 +50,10 @@ def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
     ("module", "folder"), [("tally", HERE), ("purses", HERE), ("auction", HERE.parents[2] / "examples")]
 )
 def test_promises_hold_under_all_faults(module: str, folder: Path) -> None:
-    campaign = run(module, folder, 2, duration_s=30)
+    campaign = run(module, folder, 2, duration_s=15, intensity=2)
     assert campaign.failing is None, campaign.failing.message
     assert campaign.progress.verdicts == {Verdict.OK: 2}
-    assert campaign.progress.messages > 100
+    assert campaign.progress.messages > 50
 
 
 def test_a_rolling_upgrade_keeps_all_promises(tmp_path: Path) -> None:

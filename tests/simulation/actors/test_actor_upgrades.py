@@ -95,6 +95,7 @@ async def test_new_methods_fields_and_reminders_work_beside_an_old_node() -> Non
         assert await c.state() == NewLine(10, "gift!")
 
 
+@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.parametrize(
     ("function", "old", "new"),
     [(Groups._assignees, "not self._pins", "True"), (Host.read_call, "if await", "if False and await")],
