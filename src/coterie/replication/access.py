@@ -276,9 +276,10 @@ class Access:
         if (local := self._block.local) is not None and name == local.name:
             return local
         records = self._roster.records
-        if name not in self._remotes or self._remotes[name].record is not records[name]:
+        if name not in self._remotes:  # One object for each node, or a quorum could count a node twice.
             self._remotes = {key: each for key, each in self._remotes.items() if key in records}
             self._remotes[name] = RemoteReplica(records[name], self._messenger)
+        self._remotes[name].follow(records[name])
         return self._remotes[name]
 
     def _is_down(self, source: Source) -> bool:

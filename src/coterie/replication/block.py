@@ -164,7 +164,6 @@ class ReplicationBlock(Block):
                 await sync.settle(pushed=False)
                 while self._behind() or sync.placement.awaits_release:
                     await wait_at_most(sync.progress, 0.02)
-        await self._save_roster()
         await sync.placement.release()
 
     def _repeat(self, name: str, period_s: float, work: Callable[[], Awaitable[object]]) -> None:
@@ -209,7 +208,6 @@ class ReplicationBlock(Block):
     async def _maintain(self, storage: Storage, sync: Synchronizer) -> None:
         if self.local is not None:
             self.local.expire()
-        await self._save_roster()
         await sync.placement.release()
         await storage.maintain()
         for log in list(storage.logs.values()):
@@ -219,10 +217,8 @@ class ReplicationBlock(Block):
                 self.counters.handoffs += not log.seen
 
     async def _save_roster(self) -> None:
-        if self.storage is not None:
-            saved = msgspec.msgpack.encode((self.roster.me, list(self.roster.records.values())))
-            with suppress(CoterieError):  # A node with a full disk still serves reads.
-                await self.storage.put_meta("roster", saved)
+        if self.sync is not None:
+            await self.sync.save_roster()
 
     async def _answer_roster(self, records: list[Replica]) -> list[Replica]:
         self.roster.merge(records)

@@ -128,9 +128,10 @@ class Placement:
         return earlier is not None and revision == roster.revision and self._sync.is_current(name)
 
     async def release(self) -> None:
-        """Give up the claims that the owners have taken over, and save all claims."""
+        """Give up the claims that the owners have taken over, and save the claims and the roster."""
         with suppress(CoterieError):  # A node with a full disk keeps its claims.
             async with self._saving:
+                await self._sync.save_roster()
                 released = [name for name in self.moving if self._is_taken_over(self._sync.log(name))]
                 self._complete.difference_update(released)
                 if self._logs or "partitions" in self._storage.meta:

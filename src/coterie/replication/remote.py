@@ -47,6 +47,12 @@ class RemoteReplica:
         """Whether it has just failed to answer, so that others should be asked first."""
         return self._time() < self._failed_at + _SHUN_S
 
+    def follow(self, record: Replica) -> None:
+        """Use the node's latest record. After a restart, its earlier failures no longer count."""
+        if record.id != self.record.id:
+            self._failed_at = float("-inf")
+        self.record = record
+
     async def _ask(self, question: str, body: object, tp: type[T], wait_s: float = 0) -> T:
         try:
             return await self._messenger.ask(self.record, question, body, tp, TIMEOUT_S + wait_s)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -160,6 +161,7 @@ class Synchronizer:
         self._background = Background(runtime.ports.entropy.random)
         self._transfers = Transfers(messenger, self.log, self._background)
         self._rounds = 0
+        self._saved_roster = -1
         self._recent: dict[str, VersionVector] = {}  # The vectors at the last round, and at the one before.
         self._overdue: dict[str, VersionVector] = {}
         self._caught_up: dict[str, int] = {}  # The epoch in which a log has caught up.
@@ -189,6 +191,15 @@ class Synchronizer:
             peer.work.set()
         self._messenger.channels.retain(peer.record.address for peer in self.peers.values())
         self.placement.follow_roster()
+
+    async def save_roster(self) -> None:
+        """Return once the current roster is on disk, or the disk has failed: the node still serves reads."""
+        roster = self._roster
+        with suppress(CoterieError):
+            while self._saved_roster != (revision := roster.revision) and roster.me in roster.records:
+                saved = msgspec.msgpack.encode((roster.me, list(roster.records.values())))
+                await self._storage.put_meta("roster", saved)
+                self._saved_roster = revision
 
     def survey(self) -> None:
         """Ask all peers for their version vectors."""
@@ -399,6 +410,8 @@ class Synchronizer:
         taken = [log for log, push in pushes.items() if push.changes and push.epoch == log.writer]
         sender = peer if request.roster == self._roster.digest else None
         results = await asyncio.gather(*(self._take(sender, log, pushes[log]) for log in taken))
+        if self.placement.claimed:  # A new holder relies on this node to remember its claim after a crash.
+            await self.save_roster()
         refusals, reports = dict(zip(taken, results, strict=True)), {}
         for log, push in pushes.items():
             raised = log.raised_since(push.revision if push.epoch == log.writer else 0)

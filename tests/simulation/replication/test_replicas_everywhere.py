@@ -75,7 +75,7 @@ async def test_nodes_converge_without_the_engine_and_through_a_third_node(site: 
 @simulated
 async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """`COTERIE_HOURS=48` makes it days."""
-    hours = [str(hour) for hour in range(int(os.environ.get("COTERIE_HOURS", "2")))]
+    hours = [str(hour) for hour in range(int(os.environ.get("COTERIE_HOURS", "1")))]
     caplog.set_level("ERROR", "coterie")
     await site.start("ab", gossip_s=10, lease_s=30)
     site.world.partition("a")

@@ -90,7 +90,10 @@ async def test_quorums_overlap_when_two_sides_disagree_about_the_owners(site: Si
     await asyncio.sleep(3)
     key, other = (next(key for key in KEYS if holders(site, key) == pair) for pair in ("bc", "ab"))
     site.world.partition("c")
+    access = site.nodes["a"].runtime.bindings[likes]
+    voter = access._source("c")
     await site.on("a", give_up_on(site.block("a"), "c"))
+    assert access._source("c") is voter  # A read that is under way must not count it twice.
     await until(lambda: holders(site, key) == "abc")
     await site.on("a", like(other, write=2))
     await refused(site.on("a", like(key, write=2)), "A former owner still counts")
