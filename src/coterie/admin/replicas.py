@@ -18,6 +18,7 @@ from ..replication.block import ReplicationBlock
 from ..replication.inspection import ReplicaReport, missing
 from ..replication.maps import MergedMap
 from ..replication.messenger import Counters
+from ..replication.quarantine import explanation
 from ..replication.roster import Replica, ReplicaState
 from ..replication.table import decode_rows
 from ..runtime import Runtime
@@ -37,6 +38,7 @@ __all__ = [
     "ReplicaValue",
     "Replication",
     "Survey",
+    "accept_replica",
     "compare_replicas",
     "forget_replica",
     "replication",
@@ -95,6 +97,7 @@ class ReplicaNode(msgspec.Struct, frozen=True):
     """Whether it runs without a lease in the engine. Its strong maps most likely refuse all operations."""
     counters: Counters | None = None
     """Since its start: bytes sent and received, refused sessions, repairs and so on."""
+    quarantined: bool = False
 
 
 class Replication(msgspec.Struct, frozen=True):
@@ -163,8 +166,17 @@ class Survey:
                     peer for peer, link in own.peers.items() if link.failing and peer in self.reports
                 )
                 refusal = own.disk_problem or max((e.problem for e in links if not e.failing), default="")
+                held = explanation(self.block.roster, name)
                 yield ReplicaNode(
-                    name, "up", 0, cut, refusal, own.disk_bytes, not own.has_lease, own.counters
+                    name,
+                    "up",
+                    0,
+                    cut,
+                    held or refusal,
+                    own.disk_bytes,
+                    not own.has_lease,
+                    own.counters,
+                    bool(held),
                 )
 
     def holders(self, log: str) -> list[str]:
@@ -374,6 +386,18 @@ def _values(runtime: Runtime, mapping: MergedMap[Any], held: dict[str, Entries])
     most_common_first = sorted(dict.fromkeys(states), key=states.count, reverse=True)
     values = {entries: value(entries, variant) for variant, entries in enumerate(most_common_first)}
     return {node: values[entries] for node, entries in held.items()}
+
+
+@action(
+    "maps accept",
+    title="Accept the writes of {node}?",
+    consequence="They may undo removals, or resets of counters, that were made while it was away. Its log "
+    "names the affected keys.",
+    done="The writes of {node} are being merged.",
+)
+async def accept_replica(runtime: Runtime, node: str) -> None:
+    """End the quarantine of a node. Raises `NotFound`, or `Conflict` if it is not quarantined."""
+    await _block(runtime).accept(node)
 
 
 @action(

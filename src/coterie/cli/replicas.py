@@ -20,6 +20,7 @@ from ..admin.replicas import (
     Comparison,
     MapHealth,
     Replication,
+    accept_replica,
     compare_replicas,
     forget_replica,
     replication,
@@ -278,7 +279,7 @@ def forget(target: str, node: str, json_: bool, **options: Any) -> None:
     """Stop waiting for NODE, which is gone for good.
 
     The other nodes drop the history and the tombstones that they kept for it, and rebuild its partitions. If
-    it returns after all, it joins again, and its writes are merged.
+    it returns after all, its writes are merged, unless they may undo removals: see `coterie maps accept`.
     """
     app, config, _ = load(target, options)
     with_runtime(app, config, lambda runtime: forget_replica(runtime, node))
@@ -286,6 +287,25 @@ def forget(target: str, node: str, json_: bool, **options: Any) -> None:
         print_json({"forgotten": node})
     else:
         echo(f"The other nodes no longer wait for {node}.")
+
+
+@command.command("accept", cls=Command, epilog=epilog("coterie maps accept shop.py shop-3"))
+@target
+@click.argument("node")
+@engine_options
+@as_json
+def accept(target: str, node: str, json_: bool, **options: Any) -> None:
+    """Merge the writes of NODE, which is quarantined.
+
+    A forgotten node is quarantined if it returns with writes that may undo removals whose tombstones are
+    gone. Its log names the keys, and `coterie maps compare` shows both values.
+    """
+    app, config, _ = load(target, options)
+    with_runtime(app, config, lambda runtime: accept_replica(runtime, node))
+    if json_:
+        print_json({"accepted": node})
+    else:
+        echo(f"The writes of {node} are being merged.")
 
 
 @command.command(

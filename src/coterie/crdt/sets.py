@@ -61,11 +61,11 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         self.add(*other)
         return self
 
-    def __isub__(self, other: Set[E]) -> Self:
+    def __isub__(self, other: Set[Any]) -> Self:
         self.remove(*other)
         return self
 
-    def __iand__(self, other: Set[E]) -> Self:
+    def __iand__(self, other: Set[Any]) -> Self:
         self.remove(*[each for each in self if each not in other])
         return self
 

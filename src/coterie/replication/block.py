@@ -31,6 +31,7 @@ from .local import LocalReplica
 from .maps import MergedMap
 from .messenger import Counters, Messenger
 from .once import Once
+from .quarantine import Quarantine, explanation
 from .registry import Registry
 from .remote import ReplicaServer
 from .roster import Replica, ReplicaState, Roster, claims_of, read_roster
@@ -158,12 +159,15 @@ class ReplicationBlock(Block):
             self._repeat("registering the replica", 1, self.registry.update)
         if (frontier := self._causal.frontier) is not None:
             self._repeat("searching for what sessions miss", 0, frontier.search)
+        quarantine = Quarantine(self, storage, sync)
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):
                 await self.meet(self._strangers())
                 await sync.settle(pushed=False)
+                await quarantine.review()
                 while self._behind() or sync.placement.awaits_release:
                     await wait_at_most(sync.progress, 0.02)
+        self._repeat("reviewing a quarantine", 0, quarantine.watch)
         await sync.placement.release()
 
     def _repeat(self, name: str, period_s: float, work: Callable[[], Awaitable[object]]) -> None:
@@ -275,17 +279,33 @@ class ReplicationBlock(Block):
 
         Raises `NotFound`, `Conflict` if the node is running, and `Unavailable` if no node answers.
         """
+        record = await self._find(name)
+        if name == self.roster.me or await self.meet([record]):
+            raise Conflict(f"{name} is running, so it would join again at once", hint="stop it first")
+        self.roster.mark(name, ReplicaState.FORGOTTEN)
+        await self._publish(f"{name} is forgotten")
+
+    async def accept(self, name: str) -> None:
+        """End a node's quarantine. Raises as `forget` does, but `Conflict` if it is not quarantined."""
+        record = await self._find(name)
+        if record.state is ReplicaState.FORGOTTEN or not (maps := self.roster.quarantined_maps(record)):
+            raise Conflict(f"{name} is not quarantined, or has not returned", hint="see `coterie maps`")
+        for each in maps:
+            self.roster.set_quarantine(record, each, on=False)
+        await self._publish(f"{name} is accepted")
+
+    async def _find(self, name: str) -> Replica:
         if self.sync is None and not await self.meet(self._contacts()):
             raise Unavailable("no node with replicas answered", hint="start one", outcome=Outcome.NOT_APPLIED)
         if name not in self.roster.records:
             known = ", ".join(record.name for record in await self.replicas())
             raise NotFound(f"there is no replica called {name!r}", hint=f"there are: {known}")
-        if name == self.roster.me or await self.meet([self.roster.records[name]]):
-            raise Conflict(f"{name} is running, so it would join again at once", hint="stop it first")
-        self.roster.mark(name, ReplicaState.FORGOTTEN)
+        return self.roster.records[name]
+
+    async def _publish(self, news: str) -> None:
         await self._save_roster()
         if self.sync is None and not await self.meet(self._contacts()):
-            raise Unavailable(f"no node confirmed that {name} is forgotten", hint="try again")
+            raise Unavailable(f"no node confirmed that {news}", hint="try again")
 
     async def stored_bytes(self, tenant: str) -> int:
         """Return the size of one copy of a tenant's keys and values."""
@@ -338,6 +358,8 @@ class ReplicationBlock(Block):
         return () if self._inspector is None else self._inspector.collect()
 
     def not_ready(self) -> Iterable[str]:
+        if problem := explanation(self.roster, self.roster.me):
+            yield problem
         if self._time() < self._started_at + _CATCH_UP_S:
             if self._behind():
                 yield "the node's replicas are still catching up with its peers"

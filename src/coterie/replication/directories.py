@@ -106,6 +106,10 @@ class Orphans:
             await orphan.close()
         if is_in_use(directory):  # Its node has started meanwhile.
             return
+        owner = read_roster(orphan.meta["roster"])[0] if "roster" in orphan.meta else ""
+        if any(self._roster.quarantined(owner, name) for name in orphan.logs):
+            _log.warning("the replica in %s is quarantined, so it was not merged: start its node", directory)
+            return
         for name, log in orphan.logs.items():
             if name in storage.logs and not storage.log(name).seen.dominates(log.seen):
                 _log.info("merging %s from the unused replica in %s", name, directory)

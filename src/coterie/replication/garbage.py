@@ -171,6 +171,7 @@ class Collector:
         logs = [self._sync.log(name) for name in names]
         before = [log.seen.copy() for log in logs]
         await self._finish_loans()
+        await self._sync.save_roster()  # Notices of quarantine must be durable before anything is collected.
         await asyncio.gather(*(log.flush() for log in logs))
         return [
             Barrier(
@@ -201,7 +202,7 @@ class Collector:
                         record, "barrier", shared, list[Barrier], TIMEOUT_S + LOAN_S
                     )
             for log, barrier in itertools.zip_longest(shared, barriers):
-                if barrier is None or barrier.roster != digest:
+                if barrier is None or barrier.roster != digest or roster.quarantined(name, log):
                     failed.add(log)
                 elif barrier.after or name in roster.owners(log):
                     answers[log].append(barrier)
@@ -210,7 +211,7 @@ class Collector:
         return {log: barriers for log, barriers in answers.items() if log not in failed}
 
     async def _collect(self, backlog: _Backlog, barriers: list[Barrier]) -> None:
-        log, epoch = backlog.log, backlog.log.writer
+        log, epoch, roster = backlog.log, backlog.log.writer, self._block.roster
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 for barrier in barriers:
@@ -226,7 +227,18 @@ class Collector:
         edges = max(log.seen, default=0) >= _FIRST_EDGE_WRITER or any(barrier.edges for barrier in barriers)
         change = partial(collect, stable=stable, ended=ended, only_resets=edges)
 
+        forgotten = {name: roster.needing_notice(name) for name in backlog.maps}
+
         async def visit(key: str) -> None:
+            if (name := key.partition("/")[0]) not in forgotten:
+                return  # A causal map that this node does not declare.
+            if forgotten[name] and change(log.latest(key), log.next_dot(log.writer))[0]:
+                for record in roster.needing_notice(name):
+                    roster.set_quarantine(record, name, on=True)
+                forgotten[name] = []
+            if roster.digest != barriers[0].roster:  # All replicas must hear of a notice or a new node first.
+                backlog.note([key])
+                return
             try:
                 entries, dot = await log.write(key, change)
             except (Unavailable, TooLarge):

@@ -79,6 +79,11 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
         """Of two records of one name, the one with the greater rank wins."""
         return self.version, self.state, self.id
 
+    @property
+    def notice(self) -> str:
+        """The name of the record that says for which maps its disk is quarantined."""
+        return "!" + (self.seed or self.name)
+
     def declares(self, log: str) -> bool:
         """Return whether the node's program has the map, or the maps, of a log."""
         if log == CAUSAL:
@@ -180,7 +185,38 @@ class Roster:
 
     def shares(self, record: Replica, log: str) -> bool:
         """Return whether a node declares a log, with types that let this process exchange data with it."""
-        return record.declares(log) and not self.mismatched(record, log)
+        return record.declares(log) and not (
+            self.mismatched(record, log) or self.quarantined(record.name, log)
+        )
+
+    def quarantined(self, node: str, log: str) -> bool:
+        """Return whether a node may exchange nothing of a log. See `Quarantine`."""
+        notice = self.records.get(self.records[node].notice) if node in self.records else None
+        return notice is not None and notice.declares(log)
+
+    def quarantined_maps(self, record: Replica) -> list[str]:
+        """Return the maps of a node whose garbage was collected while the node was forgotten."""
+        notice = self.records.get(record.notice)
+        return sorted(notice.maps.keys() & record.maps) if notice else []
+
+    def needing_notice(self, name: str) -> list[Replica]:
+        """Return the forgotten nodes that have a map, and are not quarantined for it yet."""
+        present = {each.notice for each in self.records.values() if each.state is not ReplicaState.FORGOTTEN}
+        absent = (each for each in self.records.values() if each.notice not in present)
+        return [each for each in absent if name in each.maps and name not in self.quarantined_maps(each)]
+
+    def set_quarantine(self, record: Replica, name: str, *, on: bool) -> None:
+        """Quarantine a node for a map, or release it.
+
+        The notice is a record of its own, because a node that restarts overrules what others said of it.
+        """
+        blank = Replica(record.notice, "", "", record.seed or record.name, {}, state=ReplicaState.FORGOTTEN)
+        known = self.records.get(record.notice, blank)
+        maps = {each: n for each, n in (known.maps | {name: record.maps[name]}).items() if on or each != name}
+        notice = msgspec.structs.replace(
+            known, id=str(digest_of(maps)), maps=maps, started=record.started + 1, version=known.version + 1
+        )
+        self.merge([notice])
 
     def mismatched(self, record: Replica, log: str) -> str:
         """Return a map of a log that has an incompatible type on a node, or "" if there is none."""

@@ -268,6 +268,7 @@ class Synchronizer:
             self._caught_up.pop(name, None)
         elif self._caught_up.get(name) != log.writer:
             peers = [peer for peer in self.peers.values() if not peer.failures]
+            peers = [peer for peer in peers if not self._roster.quarantined(peer.record.name, name)]
             if all(peer.reachable and log.seen.dominates(peer.vector(name) or {}) for peer in peers):
                 self._caught_up[name] = log.writer
         return self._caught_up.get(name) == log.writer
@@ -300,7 +301,8 @@ class Synchronizer:
 
     def _owed(self, peer: Peer) -> Iterable[ReplicaLog]:
         name, holders = peer.record.name, self._roster.holders
-        return (log for log in self._logs.values() if name in holders(log.name) and peer.lacks(log))
+        owed = (log for log in self._logs.values() if name in holders(log.name) and peer.lacks(log))
+        return (log for log in owed if not self._roster.quarantined(self._roster.me, log.name))
 
     async def _serve_peer(self, peer: Peer) -> None:
         name = peer.record.name
@@ -408,6 +410,7 @@ class Synchronizer:
         pushes = {self._logs[name]: push for name, push in request.logs.items() if name in self._logs}
         # Changes that were chosen for an earlier epoch may depend on some that this copy no longer has.
         taken = [log for log, push in pushes.items() if push.changes and push.epoch == log.writer]
+        taken = [log for log in taken if not self._roster.quarantined(request.sender, log.name)]
         sender = peer if request.roster == self._roster.digest else None
         results = await asyncio.gather(*(self._take(sender, log, pushes[log]) for log in taken))
         if self.placement.claimed:  # A new holder relies on this node to remember its claim after a crash.

@@ -12,94 +12,26 @@ from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
+from crdt_nodes import Clashing, New, Nodes, Old
 from mutation import fails_with_mutant
 from simulation.topics.virtual import simulate, until
 
-from coterie import AddWinsSet, App, Counter, Record, Register, RemoveWinsSet, Text, crdt
+from coterie import AddWinsSet, Counter, Register, RemoveWinsSet, crdt
 from coterie.app.compatibility import Verdict, compare
-from coterie.context import CURRENT
-from coterie.engines.system import SystemClock
 from coterie.errors import InvalidConfiguration
-from coterie.node import Node, connect
+from coterie.node import Node
 from coterie.replication import garbage, schema
 from coterie.replication.block import ReplicationBlock
+from coterie.replication.directories import Orphans
 from coterie.replication.garbage import Collector
+from coterie.replication.quarantine import Quarantine
 from coterie.replication.remote import RemoteReplica
 from coterie.replication.roster import Roster
 from coterie.replication.skew import CheckedClock
-from coterie.runtime import NodeConfig
-from coterie.testing import Cluster
+from coterie.replication.sync import Push, Request, Synchronizer
 
 YEAR_S = 365 * 86_400
-
-
-class Old(Record):
-    likes: Counter
-
-
-class New(Old):
-    members: RemoveWinsSet[str]
-    body: Text
-
-
-class Clashing(Old):
-    members: Counter
-
-
-class WrongClock(SystemClock):
-    ahead_s = 0.0
-
-    def time(self) -> float:
-        return super().time() + self.ahead_s
-
-
-class Nodes(Cluster):
-    """Each node has its own clock, and the version of the one map that was declared when it started."""
-
-    def __init__(self, tp: Any, nodes: int = 2, **options: Any) -> None:
-        self.maps: dict[object, Any] = {}
-        self.ahead_s = 0.0
-        super().__init__(self.declare(tp, **options), nodes=nodes, lease_s=5)
-
-    def declare(self, tp: Any, **options: Any) -> App:
-        self.app = App("n")
-        self.maps[self.app] = self.app.map("m", tp, **{"consistency": "eventual", **options})
-        return self.app
-
-    async def _start(self, config: NodeConfig) -> Node:
-        self._clock = WrongClock()
-        self._clock.ahead_s = self.ahead_s
-        return await super()._start(config)
-
-    def on(self, index: int) -> Any:
-        """Return the map, and let its next operations run on a node."""
-        CURRENT.set(self.nodes[index].call)
-        return self.maps[self.nodes[index].app]
-
-    def block(self, index: int) -> Any:
-        return self.nodes[index].runtime.block(ReplicationBlock)
-
-    def entries(self, index: int = 0) -> int:
-        logs = self.block(index).storage.logs.values()
-        return sum(len(log.get(key)) for log in logs for key, _ in log.table.items())
-
-    def link(self, name: str, *, up: bool) -> None:
-        for other in {node.name for node in self.nodes} - {name}:
-            (self.network.heal if up else self.network.cut)(name, other)
-
-    def caller(self) -> Any:
-        clock = WrongClock()
-        clock.ahead_s = self.ahead_s
-        ports = msgspec.structs.replace(
-            self.nodes[0].runtime.ports, wire=self.network.wire("caller"), clock=clock
-        )
-        return connect(self.app, config=NodeConfig(), ports=ports)
-
-    async def values(self, after_s: float = 6) -> list[Any]:
-        await asyncio.sleep(after_s)
-        return [await self.on(index).get("k") for index in range(len(self.nodes))]
 
 
 @pytest.fixture(autouse=True)
@@ -142,6 +74,76 @@ async def tombstones_wait_for_a_node_that_is_cut_off() -> None:
         assert nodes.entries()
         await nodes.block(0).forget(lost.name)
         await until(lambda: not nodes.entries(), 10)
+
+
+async def forget_and_return(nodes: Nodes, late: Callable[[New], object], *, restart: bool = False) -> None:
+    """n-2 makes a `late` write while it is cut off. n-1 empties the key, forgets n-2, and collects."""
+    await asyncio.sleep(3)
+    await nodes.on(1).put("k", {"likes": 10, "body": "hi"}, write=2)
+    nodes.link("n-2", up=False)
+    await nodes.on(1).update("k", late)
+    if restart:
+        await nodes.restart(await nodes.kill(1))
+    await nodes.on(0).update("k", lambda post: post.members.remove("ada"))
+    await nodes.on(0).delete("k")
+    await nodes.block(0).forget("n-2")
+    await until(lambda: not nodes.entries(), 20)
+    nodes.link("n-2", up=True)
+    await asyncio.sleep(10)
+
+
+async def a_forgotten_node_undoes_no_removal_until_it_is_accepted(
+    late: Callable[[New], object] = lambda post: post.members.add("ada"), **options: Any
+) -> None:
+    async with Nodes(New, **options) as nodes:
+        await forget_and_return(nodes, late, restart=bool(options))
+        assert not nodes.entries()
+        assert "coterie maps accept" in str(nodes.nodes[1].ready())
+
+        await nodes.restart(await nodes.kill(0))
+        assert not list(nodes.block(1).not_ready())
+        stopped = await nodes.stop(0)
+        beside = f"{nodes.nodes[0].config.data}/n.replicas/n-2"
+        shutil.copytree(f"{stopped.config.data}/n.replicas/n-2", beside, copy_function=shutil.copyfile)
+        await asyncio.sleep(12)  # A neighbour must not adopt its directory either.
+        await nodes.restart(stopped)
+        assert not nodes.entries()
+
+        await nodes.block(0).accept("n-2")
+        await until(lambda: nodes.entries(0) == nodes.entries(1) > 0, 20)
+        await until(lambda: not list(nodes.block(1).not_ready()), 20)
+
+
+@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
+@pytest.mark.parametrize(
+    ("late", "options"),
+    [
+        (lambda post: post.likes.add(), {"replicas": 2}),
+        (lambda post: post.body.append("!"), {"consistency": "causal"}),
+    ],
+)
+def test_counters_and_texts_are_quarantined_too(late: Any, options: dict[str, Any]) -> None:
+    simulate(lambda: a_forgotten_node_undoes_no_removal_until_it_is_accepted(late, **options))
+
+
+async def a_forgotten_node_rejoins_once_its_writes_are_harmless() -> None:
+    async with Nodes(New) as nodes:
+        await forget_and_return(nodes, lambda post: post.members.add("ada"))
+        await nodes.on(1).update("k", lambda post: (post.members.remove("ada"), post.likes.add()))
+        assert await nodes.values(15) == [{"likes": 1, "members": set(), "body": ""}] * 2
+
+
+async def a_frozen_node_that_was_forgotten_cannot_push() -> None:
+    async with Nodes(New) as nodes:
+        await forget_and_return(nodes, lambda post: post.members.add("ada"))
+        ours, theirs = (nodes.block(index).storage.log("m") for index in (0, 1))
+        push = Push(ours.writer, 0, list(theirs.changes_since(ours.seen)))  # Sent before it heard the news.
+        await nodes.block(0).sync._answer(Request("n-2", {"m": push}))
+        assert not nodes.entries()
+
+        config = (await nodes.stop(1)).config  # On an empty disk, it needs no operator.
+        await nodes._start(replace(config, data=f"{config.data}/empty"))
+        await nodes.on(1).put("k", {"members": ["bob"]}, write=2)
 
 
 async def tombstones_wait_for_the_update_of_a_slow_caller() -> None:
@@ -343,6 +345,30 @@ async def an_old_version_keeps_the_fields_that_it_does_not_know() -> None:
 
 Scenario = Callable[[], Coroutine[Any, Any, None]]
 MUTANTS: list[tuple[Scenario, Any, str, str]] = [
+    (
+        a_forgotten_node_undoes_no_removal_until_it_is_accepted,
+        Collector._collect,
+        "if forgotten[name]",
+        "if 0",
+    ),
+    (
+        a_forgotten_node_undoes_no_removal_until_it_is_accepted,
+        Orphans._merge,
+        "quarantined(owner",
+        "quarantined(''",
+    ),
+    (
+        a_forgotten_node_rejoins_once_its_writes_are_harmless,
+        Quarantine.review,
+        "for log in logs:",
+        "for log in ():",
+    ),
+    (
+        a_frozen_node_that_was_forgotten_cannot_push,
+        Synchronizer._answer,
+        "quarantined(request.sender",
+        "quarantined(''",
+    ),
     (tombstones_stay_if_any_node_serves_edges, Collector._collect, "any(barrier.edges", "all(barrier.edges"),
     (tombstones_wait_for_a_node_that_is_cut_off, Collector._ask, "failed.add(log)", "pass"),
     (tombstones_wait_for_the_update_of_a_slow_caller, Collector._barrier, "await self._finish_loans()", ""),

@@ -132,7 +132,10 @@ function replicaPanel({ name, replicas, copies = [] }, nodes) {
       ["Lag", ({ lag_s }) => lag(lag_s), "numeric wide"],
       [
         "Actions",
-        ({ name: node, state }) => state !== "up" && actionButton("Forget", "forget_replica", { node }),
+        ({ name: node, state, quarantined }) =>
+          quarantined
+            ? actionButton("Accept", "accept_replica", { node })
+            : state !== "up" && actionButton("Forget", "forget_replica", { node }),
         "controls",
       ],
     ]),
