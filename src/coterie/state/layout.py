@@ -276,7 +276,7 @@ class _FencedWatch(Watch):
 
     async def __anext__(self) -> Batch:
         try:
-            batch: Batch = self._batch or await anext(self._inner)
+            batch = await anext(self._inner) if self._batch is None else self._batch
         except StopAsyncIteration:
             self._check()
             raise
