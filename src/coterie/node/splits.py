@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from ..engines import find_engine, load
 from ..engines.system import SystemClock, SystemEntropy
 from ..errors import InvalidConfiguration, Unsupported, most_similar
 from ..ports import Clock, Durability, Entropy, Store, mask_url
@@ -102,6 +103,8 @@ class _Databases:
         splits = {}
         for name, sharding in shardings.items():
             urls = self.config.split_urls.get(name, ())
+            for engine in (find_engine(url) for url in urls if url not in self.opened):
+                load(engine, engine.open)  # A slow import would make the other connections time out.
             routing = Routing(
                 self.app,
                 name,
