@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from console_lab import VIEWS, Shop, chromium, running_demo, running_shop, wait_loaded
-from playwright.sync_api import Page
+from playwright.sync_api import Page, expect
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 HEIGHTS = {"overview": 900, "traces": 720, "workflows": 720}
@@ -35,6 +35,7 @@ def shoot(page: Page, view: str, file: Path, *, full_page: bool = False) -> None
         page.locator(".pick").first.dispatch_event("click")
     wait_loaded(page)
     page.wait_for_timeout(1000)
+    expect(page.get_by_text("There is no answer")).to_have_count(0)  # A busy machine causes this finding.
     page.screenshot(path=file, full_page=full_page)
 
 
