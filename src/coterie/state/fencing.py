@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -59,18 +59,30 @@ def all_of(leases: Iterable[Fencing | None]) -> Fencing | None:
     return _Several(checks, fences) if checks or fences else None
 
 
-async def commit_step(store: Store, commit: Commit, fence: Fencing | None, name: str) -> int:
+async def commit_step(
+    store: Store,
+    commit: Commit,
+    fence: Fencing | None,
+    name: str,
+    cleared: Callable[[], Awaitable[bool]] | None = None,
+) -> int:
     """Commit under `fence`, and within an execution only once; return the revision.
 
-    `name` says in the journal of the execution what the commit does.
+    `name` says in the journal of the execution what the commit does. After a `Conflict`, `cleared` may
+    remove its cause. If it returns true, the commit is tried once more, as the same step.
     """
     step = await current_step(name)
-    if step is None:
+    if step is not None:
+        if step.result is not None:
+            current().acted = True
+            return step.version
+        commit, fence = await step.add_to(commit), all_of((fence, step.owner))
+    try:
         return await commit_fenced(store, commit, fence)
-    if step.result is not None:
-        current().acted = True
-        return step.version
-    return await commit_fenced(store, await step.add_to(commit), all_of((fence, step.owner)))
+    except Conflict as error:
+        if cleared is None or error.code != Conflict.code or not await cleared():
+            raise
+    return await commit_fenced(store, commit, fence)
 
 
 async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
@@ -12,7 +13,7 @@ import msgspec
 from ..codec import UNENCODABLE, type_name
 from ..codec.encryption import EncryptionKeys
 from ..context import CURRENT, current, note_failure
-from ..errors import AlreadyExists, Conflict, Fenced, InvalidArgument, NotRunning
+from ..errors import AlreadyExists, Conflict, CoterieError, Fenced, InvalidArgument, NotRunning
 from ..ports.entropy import Entropy
 from ..ports.guarantees import Consistency, Durability
 from ..ports.store import ABSENT, Batch, Change, Check, Commit, Entry, Put, Store, version_of
@@ -175,8 +176,9 @@ class StrongMap(MapValues[V]):
             puts = await self._catalog().expiry(self).with_timer(stored, puts[0].value, ttl_s)
         commit = Commit(puts) if expect is None else Commit(puts, (), (Check(stored, expect),))
         try:
-            if fence is not None or CURRENT.get().execution is not None:
-                return await commit_step(binding.store, commit, fence, f"put {self.name}/{key}")
+            if expect == 0 or fence is not None or CURRENT.get().execution is not None:
+                cleared = partial(self._has_expired, stored) if expect == 0 else None
+                return await commit_step(binding.store, commit, fence, f"put {self.name}/{key}", cleared)
             version = await binding.store.commit(commit)
         except (Fenced, AlreadyExists):
             raise
@@ -397,6 +399,13 @@ class StrongMap(MapValues[V]):
         if self.per_tenant:
             return msgspec.structs.replace(binding, prefix=binding.prefix + tenant_prefix(self))
         return binding
+
+    async def _has_expired(self, stored: str) -> bool:
+        """Delete the entry if it has expired, and return whether it had. If in doubt, return false."""
+        with suppress(CoterieError):
+            entry = await self._binding().store.get(stored)
+            return entry is not None and await self.unexpired(entry) is None
+        return False
 
     def _conflict(self, error: Conflict, key: str, expect: int) -> Conflict:
         return type(error)(

@@ -127,6 +127,18 @@ async def test_an_expired_entry_frees_its_key_and_its_unique_term() -> None:
         await users.put("b", User("a@"))
 
 
+@virtual
+async def test_a_node_that_has_never_seen_a_time_to_live_can_take_an_expired_key() -> None:
+    async with Cluster(app, nodes=3) as cluster:
+        await asyncio.sleep(20)  # The nodes have looked for timers, and found none.
+        await numbers.put("a", 1, ttl_s=0.1)
+        await cluster.kill(0)
+        await asyncio.sleep(0.2)
+        assert not cluster.nodes[0].runtime.bindings[Catalog].expiries
+        await numbers.put("a", 2, expect=0)
+        assert await numbers.get("a") == 2
+
+
 @pytest.mark.parametrize("watched", [True, False])
 @virtual
 async def test_entries_expire_after_their_writer_has_died(watched: bool) -> None:
