@@ -61,7 +61,7 @@ class CentreBlock(Block):
         self._sessions: dict[Session, Callable[[], None]] = {}
         self._per_principal = Counter[str]()
         self._feeds: dict[str, Feeds] = {}
-        self._unsaved = asyncio.Queue[tuple[EdgeRecord, Principal | None]](_MAX_UNSAVED)
+        self._unsaved = asyncio.Queue[tuple[EdgeRecord, Principal | None, int]](_MAX_UNSAVED)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=60.0)
         self._serving = False
         runtime.control.answer("edges", lambda: [each.record for each in self._sessions if each.record.name])
@@ -122,7 +122,7 @@ class CentreBlock(Block):
     def remember(self, session: Session) -> None:
         """Save the record of an edge soon. Only reports use it, so no sync waits for the Store."""
         if session.record.name and not self._unsaved.full():
-            self._unsaved.put_nowait((session.record, session.who))
+            self._unsaved.put_nowait((session.record, session.who, session.limits.max_edge_writers))
 
     async def open(self) -> None:
         if self.merged:

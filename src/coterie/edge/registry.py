@@ -19,8 +19,6 @@ from ..runtime.reading import read_all
 
 __all__ = ["EdgeRecord", "Registry"]
 
-MAX_RECORDS = 10_000
-"""How many writers and edge names one principal may ever register."""
 _MAX_LOOKUPS = 20
 _FORGET_AFTER_S = 90 * 86400.0
 
@@ -84,8 +82,8 @@ class Registry:
         identity = self._owners[writer] = _read_owner(stored).identity
         self._writers[identity].add(writer)
 
-    async def _create(self, key: str, value: bytes, who: Principal | None) -> bytes:
-        """Write `key` unless it exists, charge that to `who`, and return its value."""
+    async def _create(self, key: str, value: bytes, who: Principal | None, limit: int) -> bytes:
+        """Write `key` unless it exists, count it towards the `limit` of `who`, and return its value."""
         counter = f"{self._prefix}count/{digest_of(_identity(who))}"
         async for _ in Attempts(self._ports.entropy):
             if (entry := await self._store.get(key)) is not None:
@@ -93,9 +91,9 @@ class Registry:
             puts, checks = [Put(key, value)], [Check(key, ABSENT)]
             if who is not None:
                 entry = await self._store.get(counter)
-                if (count := int(entry.value) if entry else 0) >= MAX_RECORDS:
-                    hint = "give the edge a credential with a new name"
-                    raise PermissionDenied(f"{who} has used up its {MAX_RECORDS:,} writers", hint=hint)
+                if (count := int(entry.value) if entry else 0) >= limit:
+                    hint = "raise [gateway] max_edge_writers in the centre; the edge keeps its changes"
+                    raise PermissionDenied(f"{who} has used up its {limit:,} writers", hint=hint)
                 puts.append(Put(counter, b"%d" % (count + 1)))
                 checks.append(Check(counter, version_of(entry)))
             with suppress(Conflict):
@@ -103,11 +101,11 @@ class Registry:
                 return value
         raise Unavailable(f"too many edges of {who} are registering at once")
 
-    async def claim(self, writer: int, who: Principal | None) -> None:
+    async def claim(self, writer: int, who: Principal | None, limit: int) -> None:
         """Give a new writer to `who` for good. Raises `PermissionDenied` if it is somebody else's."""
         if writer not in self._owners:
             stored = await self._create(
-                f"{self._prefix}writer/{writer}", _encode(_Owner(_identity(who))), who
+                f"{self._prefix}writer/{writer}", _encode(_Owner(_identity(who))), who, limit
             )
             self._learn(writer, stored)
         if who is not None and self._owners[writer] != who.identity:
@@ -127,11 +125,11 @@ class Registry:
                     return True
         return False
 
-    async def remember(self, record: EdgeRecord, who: Principal | None) -> None:
+    async def remember(self, record: EdgeRecord, who: Principal | None, limit: int) -> None:
         """Store what operators see of an edge while it is away."""
         key = f"{self._prefix}seen/{digest_of((record.principal, record.name))}"
         value = _encode(msgspec.structs.replace(record, connected=False))
-        if await self._create(key, value, who) != value:
+        if await self._create(key, value, who, limit) != value:
             await self._store.commit(Commit((Put(key, value),), relaxed=True))
 
     async def records(self) -> list[EdgeRecord]:

@@ -67,6 +67,8 @@ class Limits(Protocol):
     @property
     def max_edge_bytes(self) -> int: ...
     @property
+    def max_edge_writers(self) -> int: ...
+    @property
     def max_body_bytes(self) -> int: ...
     @property
     def max_timeout_s(self) -> float: ...
@@ -79,7 +81,8 @@ class Session:
         self.who: Principal | None = who
         self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
         self.calls: dict[asyncio.Task[None], None] = {}
-        self._centre, self._runtime, self._link, self._limits = centre, centre.runtime, link, limits
+        self.limits: Limits = limits
+        self._centre, self._runtime, self._link = centre, centre.runtime, link
         self._throttle = None if who is None else centre.throttles[who.identity]
         self._feeds: dict[str, Feed] = {}
         self._subscriptions = ExitStack()
@@ -207,7 +210,7 @@ class Session:
                 if count % 200 == 0:
                     await asyncio.sleep(0)
             for writer in request.spans:
-                await self._centre.registry.claim(writer, self.who)
+                await self._centre.registry.claim(writer, self.who, self.limits.max_edge_writers)
             await self._charge(feed, patches)
             # An overlap makes every node search all keys, so only those that no node can foresee get through.
             if any(after + 1 != feed.log.next_dot(each)[1] for each, (after, _) in request.spans.items()):
@@ -238,7 +241,7 @@ class Session:
 
     async def _charge(self, feed: Feed, patches: list[Patch]) -> None:
         """Raise if the patches exceed a quota. A full principal may still remove and replace its entries."""
-        centre, who, limit = self._centre, self.who, self._limits.max_edge_bytes
+        centre, who, limit = self._centre, self.who, self.limits.max_edge_bytes
         if who is not None:
             stored, growth = await centre.stored_bytes(who), 0
             for patch in patches:
@@ -267,7 +270,7 @@ class Session:
 
     def _start_call(self, request: Invoke) -> None:
         self._centre.check_serving()
-        if len(request.body) > (limit := self._limits.max_body_bytes):
+        if len(request.body) > (limit := self.limits.max_body_bytes):
             raise TooLarge(
                 f"the arguments have more than {limit:,} bytes", hint="raise [gateway] max_body_bytes"
             )
@@ -283,7 +286,7 @@ class Session:
 
     async def _call(self, request: Invoke) -> None:
         try:
-            timeout_s = min(request.timeout_s, self._limits.max_timeout_s)
+            timeout_s = min(request.timeout_s, self.limits.max_timeout_s)
             body = await relay.invoke(self._runtime, request, timeout_s)
             if len(body) > (limit := protocol.MAX_REQUEST_BYTES):
                 raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)

@@ -96,6 +96,8 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
     max_edge_bytes: int = 64 * 1024 * 1024
     """How much of each node's memory the uploads of one edge principal may take, in all eventual maps."""
+    max_edge_writers: int = 10_000
+    """How many writers and edge names one principal may ever register. Each stays in the Store."""
     heartbeat_s: float = 10.0
     """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
     timeout_s: float = 5.0
@@ -144,6 +146,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "max_topic_streams",
             "max_edges",
             "max_edge_bytes",
+            "max_edge_writers",
         ):
             value = getattr(self, name)
             if not 1 <= value <= 1 << 30:

@@ -20,7 +20,7 @@ from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
 from coterie.admin.doctor import doctor
 from coterie.background import cancel_and_wait
 from coterie.crdt import Entries, VersionVector, merge, paths
-from coterie.edge import centre, checks, quotas, registry, relay
+from coterie.edge import centre, checks, quotas, relay
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import (
     FIRST_WRITER,
@@ -183,8 +183,7 @@ async def test_messages_and_decompression_are_bounded() -> None:
 
 async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(centre, "MAX_PER_PRINCIPAL", 1)
-    monkeypatch.setattr(registry, "MAX_RECORDS", 3)
-    async with Halls(api_keys=True, max_edges=2) as c, AsyncExitStack() as stack:
+    async with Halls(api_keys=True, max_edges=2, max_edge_writers=3) as c, AsyncExitStack() as stack:
         for token in ("", "ck_wrong"):
             with pytest.raises(PermissionDenied, match="401"):
                 await stack.enter_async_context(raw(c, token))
@@ -199,6 +198,23 @@ async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.Mo
         with pytest.raises(PermissionDenied, match="used up"):
             await connection.ask(Exchange("counts", {MINE + n: (0, 1) for n in range(4)}), object)
         assert not c.log("counts").seen
+
+
+async def test_an_edge_without_writers_uploads_once_the_limit_is_raised() -> None:
+    async with Halls(api_keys=True, max_edge_writers=2) as c:
+        async with raw(c, await c.key("eve")) as connection:
+            await connection.ask(hello(), object)
+            with pytest.raises(PermissionDenied, match="used up"):
+                await connection.ask(Exchange("counts", {MINE + n: (0, 1) for n in range(3)}), object)
+        edge = await c.sensor("eve", "counts=eve/")
+        await on(edge, add("eve/1"))
+        with pytest.raises(PermissionDenied, match="max_edge_writers"):
+            await edge.edge.sync()
+        c._gateway["max_edge_writers"] = 9
+        await c.add()
+        await c.move(edge, 1)
+        await edge.edge.sync(timeout_s=120)
+        assert await on(c.nodes[1], totals()) == {"eve/1": 1}
 
 
 async def test_a_refused_change_waits_until_it_is_discarded_and_revocation_ends_the_connection() -> None:
