@@ -242,8 +242,12 @@ class Activation:
         if not self._ready:
             try:
                 await self._activate(turn, here)
-            except BaseException:
+            except BaseException as error:
                 self.passivate("failed")
+                # A duplicate must not fail for good if the original has taken effect.
+                final = isinstance(error, Exception) and not isinstance(error, Interrupted | Moved)
+                if final and not turn.first and (recorded := await self._recorded(turn)) is not None:
+                    return recorded
                 raise
             if turn.method.reentrant:
                 return None
@@ -290,6 +294,10 @@ class Activation:
             token = CURRENT.set(self.own_call(here.deadline, save_session()))
             try:
                 await self._execute(hook, CURRENT.get())
+            except Exception as error:
+                if unfinished is not None and unfinished.id == turn.id and turn.replies:
+                    raise Interrupted(f"{self.name} cannot finish the message: on_activate failed") from error
+                raise
             finally:
                 CURRENT.reset(token)
         self._ready = True

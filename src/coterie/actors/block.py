@@ -52,7 +52,7 @@ class ActorBlock(Block):
         self.events: Counter = Counter(
             "coterie_actor_events_total",
             "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
-            "overloaded, reminded, reminder_failed, resumed, abandoned.",
+            "overloaded, reminded, reminder_failed, resumed, diverged, abandoned.",
             ("actor", "event"),
         )
         self._groups: Groups | None = None

@@ -101,6 +101,13 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The type of the last error. Its message is only logged, since it may hold data."""
     seen: str = ""
     """The causal context in which it was set."""
+    abandoned: bool = False
+    """Whether recovery has given up on this run. It is still retried, but no longer blocks the actor."""
+
+    @property
+    def turn_id(self) -> str:
+        """The same for all attempts at the run that is due."""
+        return derived_id(self.id, self.due)
 
     @property
     def next_attempt(self) -> float:

@@ -48,7 +48,8 @@ class Intent:
     @classmethod
     def of(cls, turn: Turn, here: Call) -> Intent | None:
         """Return the intent of a call or a reminder. Call it first: the method may change its arguments."""
-        reminder = turn.effects.check.key if turn.effects and turn.effects.check else ""
+        effects = turn.effects
+        reminder = effects.check.key if effects and effects.check and not effects.abandoned else ""
         if not (turn.replies or reminder):
             return None
         spec, now = turn.method.spec, turn.activation.host.loop.time()
@@ -122,7 +123,14 @@ class Intent:
                 counted = replace(found, failures=found.failures + 1, error=Interrupted.__name__)
                 await self._write(counted, Check(entry.key, entry.version))
                 activation.host.count("resumed")
-                await activation.run_own(turn, found.seen, message.principal, message.timeout_s)
+                # Read the reminder only now, because `on_activate` may have set it again.
+                if (reminder := await _reminder_of(activation, message, turn.id)) is not None:
+                    turn.effects = activation.partition.reminders.effects_for(activation, reminder)
+                try:
+                    await activation.run_own(turn, found.seen, message.principal, message.timeout_s)
+                finally:
+                    if self._finished:
+                        await _report_divergence(turn)
         finally:
             if not self._finished:
                 activation.passivate("failed")
@@ -132,32 +140,50 @@ async def unfinished_turn(activation: Activation, entry: Entry | None) -> Turn |
     """Return the turn that finishes the message in `entry`. Delete the entry if there can be none."""
     if entry is not None:
         host, found = activation.host, read_reminder(entry.value)
+        message = read_message(activation.unseal(found.body))
         # Once its journal has expired, the message would repeat its effects.
         if found.failures < host.spec.recovery_attempts and host.clock.time() < found.due + host.journal_s:
-            if (turn := await _rebuild(activation, entry, found)) is not None:
-                return turn
-        else:
-            host.count("abandoned")
-            _log.error(
-                "%s gives up on %s after %d attempts. Its outside effects stay, but its state was not saved",
-                activation.name, found.target, found.failures,
-            )  # fmt: skip
-        await _commit(activation, Commit((), (entry.key,), (Check(entry.key, entry.version),)))
+            method, arguments = await host.read_call(activation.path, message.target, message.body)
+            turn = Turn(activation, method, arguments, found.id, first=False, replies=not message.reminder)
+            turn.digest, turn.intent = message.digest, Intent(activation, message, entry)
+            return turn
+        await _abandon(activation, entry, await _reminder_of(activation, message, found.id))
     activation.partition.unfinished.discard(activation.path)
     return None
 
 
-async def _rebuild(activation: Activation, entry: Entry, found: Reminder) -> Turn | None:
-    message = read_message(activation.unseal(found.body))
-    if not message.reminder:
-        method, arguments = await activation.host.read_call(activation.path, message.target, message.body)
-        turn = Turn(activation, method, arguments, found.id, first=False, replies=True, digest=message.digest)
-    elif (reminder := await activation.get(message.reminder)) is not None:
-        turn = await activation.partition.reminders.turn_for(activation, reminder)
-    else:
-        return None  # An operator has cancelled the reminder.
-    turn.intent = Intent(activation, message, entry)
-    return turn
+async def _reminder_of(activation: Activation, message: Message, id_: str) -> Entry | None:
+    """Return the reminder that a message runs for, unless it has been cancelled or replaced."""
+    entry = await activation.get(message.reminder) if message.reminder else None
+    return entry if entry is not None and read_reminder(entry.value).turn_id == id_ else None
+
+
+async def _abandon(activation: Activation, entry: Entry, reminder: Entry | None) -> None:
+    found, puts, checks = read_reminder(entry.value), list[Put](), [Check(entry.key, entry.version)]
+    if reminder is not None:
+        failed = replace(read_reminder(reminder.value), failures=found.failures, abandoned=True)
+        puts.append(Put(reminder.key, encode(failed)))
+        checks.append(Check(reminder.key, reminder.version))
+    activation.host.count("abandoned")
+    _log.error(
+        "%s gives up on %s after %d attempts. Its outside effects stay, but its state was not saved",
+        activation.name, found.target, found.failures,
+    )  # fmt: skip
+    try:
+        await _commit(activation, Commit(tuple(puts), (entry.key,), tuple(checks)))
+    finally:
+        for put in puts:  # A turn that has read the former version skips the reminder.
+            activation.partition.reminders.expect(put.key, 0.0)
+
+
+async def _report_divergence(turn: Turn) -> None:
+    if await turn.skipped_steps():
+        turn.activation.host.count("diverged")
+        _log.error(
+            "%s.%s took another path when it ran again, so its state may not match its outside effects. "
+            "If it reads a map and then changes it, do both in one update or transaction",
+            turn.activation.name, turn.method.name,
+        )  # fmt: skip
 
 
 async def _commit(activation: Activation, commit: Commit) -> None:

@@ -21,7 +21,7 @@ from ..ports.store import Check, Commit, Entry, Put
 from ..runtime.reading import pages
 from ..sharding.groups import Replaced
 from .actor import Actor
-from .records import UNFINISHED, Interrupted, Moved, Reminder, derived_id, encode, read_reminder
+from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, read_reminder
 from .turns import Effects, Turn
 
 if TYPE_CHECKING:
@@ -144,18 +144,26 @@ class Reminders:
         if _is_intent(entry):  # It is enough to wake the actor, which then finishes the message.
             wake = replace(host.spec.method("on_activate"), call=Actor.on_activate)
             return Turn(activation, wake, (), host.new_id())
-        id_ = derived_id(reminder.id, reminder.due)
-        body, effects = activation.unseal(reminder.body), Effects(activation, id_)
+        body, effects = activation.unseal(reminder.body), self.effects_for(activation, entry)
+        method, arguments = await host.read_call(reminder.path, reminder.target, body)
+        return Turn(activation, method, arguments, reminder.turn_id, first=False, effects=effects)
+
+    def effects_for(self, activation: Activation, entry: Entry) -> Effects:
+        """Return the effects that delete or advance the reminder in `entry`."""
+        host, reminder = self._host, read_reminder(entry.value)
+        body, effects = activation.unseal(reminder.body), Effects(activation, reminder.turn_id)
+        effects.abandoned = reminder.abandoned
         check = effects.check = Check(entry.key, entry.version)
         if reminder.every_s is None:
             effects.writes[check.key] = None
         else:  # Skip the periods that were missed.
             periods = 1 + (host.clock.time() - reminder.due) // reminder.every_s
             due, sealed = reminder.due + max(1, periods) * reminder.every_s, activation.seal(body)
-            following = replace(reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="")
+            following = replace(
+                reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="", abandoned=False
+            )
             effects.set_reminder(check.key, following)
-        method, arguments = await host.read_call(reminder.path, reminder.target, body)
-        return Turn(activation, method, arguments, id_, first=False, effects=effects)
+        return effects
 
     async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:
         host, failures = self._host, reminder.failures + 1

@@ -94,6 +94,10 @@ class Turn(msgspec.Struct, eq=False, gc=False):
         calls[target] = calls.get(target, 0) + 1
         return derived_id(self.id, target, calls[target])
 
+    async def skipped_steps(self) -> bool:
+        """Return whether a resumed turn has left out a step that an earlier attempt has committed."""
+        return await self._open().has_later_steps()
+
     def _open(self) -> Execution:
         if self.execution is None:
             activation, host = self.activation, self.activation.host
@@ -117,6 +121,8 @@ class Effects:
         """By key in the Store. None deletes the entry."""
         self.check: Check | None = None
         """The reminder that the turn runs for."""
+        self.abandoned: bool = False
+        """See `Reminder.abandoned`."""
         self.due: dict[str, float] = {}
         self.timers: dict[str, Timer | None] = {}
         self.on_commit: list[Callable[[], None]] = []

@@ -208,6 +208,11 @@ class Execution:
         result = None if record is None else record.result
         return Step(self.journal, key, record or Record(name), result, version)
 
+    async def has_later_steps(self) -> bool:
+        """Return whether the journal has a step that the code has not called in this run."""
+        following = f"{self._prefix}{self.steps + 1:06}"
+        return any(key >= following for key in await self.journal.read() if key.startswith(self._prefix))
+
     def key(self, target: str) -> str:
         """Return the idempotency key for the next call to `target`: the same one when the code runs again."""
         self.steps += 1

@@ -36,11 +36,12 @@ ROUTES = ["actor", "map", "topic", "service", "workflow"]
 class Bank(ActorCluster):
     """`pay` moves an account's whole balance by one of `ROUTES`. Then it waits a second, or fails."""
 
-    def __init__(self, nodes: int = 2, **options: Any) -> None:
+    def __init__(self, nodes: int = 2, **options: Any) -> None:  # noqa: C901
         app = App("bank")
         app.error(Refused)
         paid, payments = app.map("paid", int), app.topic("payments", int, partitions=1)
         self.errors = errors = list[Exception]()
+        self.hooks = hooks = list[Any]()
         self.payers = payers = list[Principal | None]()
 
         async def book(amount: int) -> None:
@@ -67,6 +68,23 @@ class Bank(ActorCluster):
 
         @app.actor(**options)
         class Account(Actor[int]):
+            async def on_activate(self) -> None:
+                for hook in hooks:
+                    hook(self)
+
+            async def pay_through(self, agent: str, slow: bool) -> None:
+                self.state -= 1
+                await (account(agent).forward() if slow else account(agent).deposit(1))
+                await asyncio.sleep(1)
+
+            async def forward(self) -> None:
+                await book(1)
+                await asyncio.sleep(1)
+
+            async def pay_first(self) -> None:
+                if not await paid.get("sum"):
+                    await self.pay("map")
+
             async def deposit(self, amount: int) -> None:
                 self.state += amount
 
@@ -131,6 +149,52 @@ async def test_no_other_message_overtakes_it(method: str) -> None:
         await c.crash_during(getattr(c.ann, method), "map")
         await c.ann.deposit(2)
         assert await c.settled() == (2, 7)
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+@virtual
+async def test_a_reminder_is_finished_even_if_on_activate_changes_it(cancels: bool) -> None:
+    async with Bank() as c:
+        c.hooks.append(lambda a: a.cancel_reminder(a.pay) if cancels else a.remind(a.pay, "map", after_s=3))
+        await c.crash_during(c.ann.pay_later, "map")
+        assert (await c.settled(), len(c.payers)) == ((0, 5), 2 if cancels else 3)
+
+
+@pytest.mark.parametrize("slow", [False, True])
+@virtual
+async def test_a_call_that_took_effect_does_not_fail_with_its_actors_activation(slow: bool) -> None:
+    def connect(actor: Any) -> None:
+        if actor.key == "agent":
+            raise ConnectionRefusedError
+
+    async with Bank(1) as c:
+        await c.crash_during(c.ann.pay_through, "agent", slow)
+        c.hooks.append(connect)
+        await c.add()
+        await asyncio.sleep(5)
+        c.hooks.clear()
+        assert await c.settled() == (4, 5)
+
+
+@virtual
+async def test_a_reminder_that_keeps_failing_blocks_the_actor_only_once(caplog: Any) -> None:
+    async with Bank(recovery_attempts=3) as c:
+        c.errors += [Unavailable("down") for _ in range(999)]
+        await c.ann.pay_later("map")
+        await asyncio.sleep(20)
+        assert caplog.text.count("gives up") == 1
+        c.errors.clear()
+        await asyncio.sleep(30)
+        assert await c.settled() == (0, 5)
+
+
+@pytest.mark.parametrize("diverges", [False, True])
+@virtual
+async def test_a_message_that_skips_its_earlier_write_is_reported(diverges: bool, caplog: Any) -> None:
+    async with Bank() as c:
+        await (c.crash_during(c.ann.pay_first) if diverges else c.crash_during(c.ann.pay, "map"))
+        await c.settled()
+        assert ("took another path" in caplog.text) is diverges
 
 
 @virtual
