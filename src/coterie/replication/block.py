@@ -381,6 +381,7 @@ class ReplicationBlock(Block):
             return
         await self._hand_off(ReplicaState.AWAY, _LEAVE_S)
         sync, peers = self.sync, self.sync.peers.values()
+        await sync.placement.release()  # Its own writes may have kept it ahead of the owners until now.
         logs = [log for log in self.storage.logs.values() if log.seen]
         if any(all(peer.lacks(log) for peer in peers) for log in logs):
             if any(peer.record.state is ReplicaState.ACTIVE for peer in peers):

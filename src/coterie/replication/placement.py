@@ -2,7 +2,7 @@
 
 An owner *claims* a partition in its roster record, which makes it a *holder*. Its copy becomes *complete*
 when it has caught up with the other holders, after they have learned of the claim. Only complete copies
-answer reads. A former owner releases its claim when all owners are complete.
+answer reads. A former owner releases its claim when all owners are complete; a stopping one needs N - 1.
 
 A write with `write=W` waits until at most N - W holders lack it, however many there are. So any N - W + 1
 complete copies have it, even on nodes that disagree about the owners. Cassandra's pending ranges are similar.
@@ -21,7 +21,7 @@ from ..errors import CoterieError
 from .directories import has_import
 from .log import ReplicaLog
 from .registry import Registry
-from .roster import Roster, claims_of
+from .roster import ReplicaState, Roster, claims_of
 from .storage import Storage
 
 if TYPE_CHECKING:
@@ -97,8 +97,27 @@ class Placement:
                     await self.release()
 
     def _can_move(self, name: str) -> bool:
-        nodes = self._roster.holders(name) if self._owns(name) else self._roster.owners(name)
-        return bool(nodes) and not any(peer and peer.failures for peer in map(self._sync.peers.get, nodes))
+        nodes = self._roster.holders(name) if self._owns(name) else self.successors(name)
+        return bool(nodes) and all(map(self._answers, nodes))
+
+    def _answers(self, node: str) -> bool:
+        return node not in self._sync.peers or not self._sync.peers[node].failures
+
+    def _enough(self, name: str) -> int:
+        """Return how many complete copies together have every write with a quorum."""
+        return max(1, self._roster.replicas(name) - 1)
+
+    def successors(self, name: str) -> tuple[str, ...]:
+        """Return the owners that must have a partition before this node gives it up.
+
+        A stopping node skips an owner that is down. If it kept its claim, writes would wait for both.
+        """
+        roster = self._roster
+        if roster.records[roster.me].state is not ReplicaState.ACTIVE and name in self._logs:
+            running = tuple(filter(self._answers, roster.owners(name)))
+            if len(running) >= self._enough(name):
+                return running
+        return roster.owners(name)
 
     def distrust(self) -> None:
         """Catch up again before the next read, because writers have not been counting this node."""
@@ -117,8 +136,8 @@ class Placement:
         views = [self._sync.agreed(each, name) for each in roster.holders(name) if each != roster.me]
         merged = [view for view in views if view and seen.dominates(view.seen)]
         sources = sum(view.complete for view in merged)
-        if len(merged) < len(views):  # At most N - 2 complete copies lack a write with a quorum.
-            return sources >= max(1, roster.replicas(name) - 1) and self._sync.is_current(name)
+        if len(merged) < len(views):
+            return sources >= self._enough(name) and self._sync.is_current(name)
         if sources:
             return True
         # The partition looks new. But a replica that this node has never met may have it.
@@ -142,9 +161,9 @@ class Placement:
                 self._claim()
 
     def _is_taken_over(self, log: ReplicaLog) -> bool:
-        views = [self._sync.agreed(each, log.name) for each in self._roster.owners(log.name)]
+        views = [self._sync.agreed(each, log.name) for each in self.successors(log.name)]
         if not log.seen and log.name not in self._complete:
             return not self._owns(log.name)
-        # With fewer than N owners, this copy may be the only one of a write with a quorum.
-        needed = log.seen if len(views) < self._roster.replicas(log.name) else {}
+        # With too few owners, this copy may be the only one of a write with a quorum.
+        needed = log.seen if len(views) < self._enough(log.name) else {}
         return bool(views) and all(view and view.complete and view.seen.dominates(needed) for view in views)

@@ -280,7 +280,7 @@ class Synchronizer:
 
     def handed_off(self, log: ReplicaLog) -> bool:
         """Return whether the log belongs to other nodes, which agree that it does, and have all of it."""
-        owners = self._roster.owners(log.name)
+        owners = self.placement.successors(log.name)
         return bool(log.seen and owners and log.name not in self.placement.claimed) and all(
             # Two nodes with different rosters could each leave the log to the other.
             self.agreed(name, log.name) and self.peers[name].reachable and not self.peers[name].lacks(log)
