@@ -102,8 +102,9 @@ CHECKS: Mapping[str, Check] = {
     ),
     "replica_lost": Check(
         "warning", "maps", "coterie maps forget TARGET {0}",
-        "It may hold writes that no other node has, and the others keep tombstones for it. Bring it back "
-        "with its disk if you can. Forget it only if it is gone for good.",
+        "It may hold writes that no other node has, and the others keep tombstones for it. It also counts "
+        "in quorums, so one more failure may stop writes. Bring it back with its disk if you can. Forget it "
+        "only if it is gone for good.",
     ),
     "replica_lag": Check(
         "warning", "maps", "coterie maps TARGET {0}",

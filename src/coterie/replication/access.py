@@ -239,7 +239,7 @@ class Access:
                     cover.setdefault(source, []).append(name)
                     break
             else:
-                raise self._too_few(name, f"no replica of {name!r} answered", problems)
+                raise self._too_few(name, f"no replica of the map {mapping.name!r} answered", problems)
         return cover
 
     def _attempts(self, log: str) -> Iterator[tuple[Source, bool]]:

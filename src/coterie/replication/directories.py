@@ -10,7 +10,7 @@ from pathlib import Path
 from ..codec import EncryptionKeys
 from ..errors import AlreadyExists, CorruptData, InvalidConfiguration
 from ..runtime import NodeConfig, Runtime
-from .roster import ReplicaState, Roster, read_roster
+from .roster import ReplicaState, Roster, describe_log, read_roster
 from .schema import check_stored
 from .storage import Storage, is_in_use
 
@@ -112,7 +112,7 @@ class Orphans:
             return
         for name, log in orphan.logs.items():
             if name in storage.logs and not storage.log(name).seen.dominates(log.seen):
-                _log.info("merging %s from the unused replica in %s", name, directory)
+                _log.info("merging %s from the unused replica in %s", describe_log(name), directory)
                 await storage.log(name).join(log.table, log.seen)
         storage.receipts += orphan.receipts
         if "roster" in orphan.meta and not directory.name.startswith(IMPORTED):

@@ -15,7 +15,7 @@ from ..crdt import Delta, Dot, Entries, VersionVector, unpack
 from ..errors import CoterieError, Outcome, Overloaded, Unavailable
 from .log import Mutator, ReplicaLog
 from .messenger import Counters
-from .roster import Roster
+from .roster import Roster, describe_log
 from .sync import Synchronizer
 
 __all__ = ["POLL_S", "LocalReplica", "Row", "State", "page_of"]
@@ -87,7 +87,9 @@ class LocalReplica:
     def readable(self, name: str, *, strict: bool) -> ReplicaLog:
         """Return a log that may answer a read. Raises `Unavailable`."""
         if not self._sync.placement.is_complete(name) or (strict and not self._sync.is_current(name)):
-            raise Unavailable(f"{self.name} has no current copy of {name!r}", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(
+                f"{self.name} has no current copy of {describe_log(name)}", outcome=Outcome.NOT_APPLIED
+            )
         return self._sync.log(name)
 
     async def serving(self, logs: Sequence[str]) -> dict[str, bool]:

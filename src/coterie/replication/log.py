@@ -20,7 +20,7 @@ from ..codec import record_decoder
 from ..crdt import Delta, Dot, Entries, VersionVector, merge
 from ..errors import CorruptData, TooLarge, Unavailable
 from .history import Change, History, Numbers
-from .roster import CAUSAL
+from .roster import CAUSAL, describe_log
 from .table import Table, encode_rows, load_rows
 from .uploads import UPLOAD, Upload, read_upload
 
@@ -88,6 +88,9 @@ class ReplicaLog:
         self._chunks: list[bytes] = []
         self._reset()
 
+    def __str__(self) -> str:
+        return describe_log(self.name)
+
     def _reset(self) -> None:
         self.writer: int = self._storage.new_writer()
         """New at each start and after `drop`. While it stays the same, `seen` only grows."""
@@ -117,7 +120,7 @@ class ReplicaLog:
             try:
                 listener(keys)
             except Exception:  # noqa: BLE001 - the other changes of the commit must still be published
-                _log.exception("a listener to %s failed", self.name)
+                _log.exception("a listener to %s failed", self)
 
     async def _unpaused(self) -> None:
         while self._paused:
@@ -198,7 +201,7 @@ class ReplicaLog:
 
         seen = {writer: max(head.get(writer, 0), self.seen.get(writer, 0)) for writer in upload.spans}
         if any(after > seen[writer] for writer, (after, _) in upload.spans.items()):
-            raise CorruptData(f"an upload to {self.name!r} comes before one that it depends on")
+            raise CorruptData(f"an upload to {self} comes before one that it depends on")
         return upload.results(seen, lambda key: earlier[key] if key in earlier else self.latest(key), keys)
 
     async def apply(self, changes: Iterable[Change]) -> None:
@@ -221,14 +224,14 @@ class ReplicaLog:
             key, dot = change.key, (change.writer, change.number)
             if key == UPLOAD and not head.covers(dot):
                 if not gaps and dot != head.next(change.writer):
-                    raise CorruptData(f"an upload to {self.name!r} comes before a change that it depends on")
+                    raise CorruptData(f"an upload to {self} comes before a change that it depends on")
                 results |= self._uploaded(read_upload(change.delta), head, results)
                 head.join(dict(change.dots))
                 new.append(change)
             elif not head.covers(dot):
                 delta = Delta.decode(dot, change.delta)
                 if not gaps and not delta.ready(head):
-                    raise CorruptData(f"a change of {self.name!r} comes before a change that it depends on")
+                    raise CorruptData(f"a change of {self} comes before a change that it depends on")
                 results[key] = (results[key] if key in results else self.latest(key)).apply(delta)
                 head[change.writer] = change.number
                 new.append(change)
@@ -338,7 +341,7 @@ class ReplicaLog:
                 await self.flush()
                 await merge_keys(iter(list(touched)), self.table, self.seen)
                 if rollbacks != self.rollbacks:  # That has ended the pause.
-                    raise Unavailable(f"the disk failed while a state of {self.name!r} was merged")
+                    raise Unavailable(f"the disk failed while a state of {self} was merged")
                 durable = self._append(_Joined(seen, chunks), publish)
             except BaseException:
                 self._resume()

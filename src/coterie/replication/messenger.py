@@ -98,7 +98,8 @@ class Messenger:
             reply = await channel.request(f"_node.replica.{question}", request, timeout_s=timeout_s)
         except Failure as failure:
             error = _PASSED_ON.get(failure.code, Unavailable)
-            message = f"{node.name}: {failure.message}"
+            named = failure.message.startswith(f"{node.name} ")
+            message = failure.message if named else f"{node.name}: {failure.message}"
             raise error(message, hint=failure.hint or None, outcome=failure.outcome) from None
         except DeadlineExceeded as error:
             if self.channels.get(node.address) is channel and not channel.pending:

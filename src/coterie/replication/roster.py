@@ -25,6 +25,7 @@ __all__ = [
     "ReplicaState",
     "Roster",
     "claims_of",
+    "describe_log",
     "digest_of",
     "logs_of",
     "read_roster",
@@ -102,6 +103,14 @@ def logs_of(name: str, replicas: int) -> tuple[str, ...]:
     if replicas > 0:
         return tuple(f"{name}#{partition}" for partition in range(PARTITIONS))
     return (CAUSAL if replicas == IN_CAUSAL_LOG else name,)
+
+
+def describe_log(log: str) -> str:
+    """Return what to call a log in a message. Users know only the names of their maps."""
+    name, _, partition = log.partition("#")
+    if partition:
+        return f"partition {partition} of the map {name!r}"
+    return "the causal maps" if log == CAUSAL else f"the map {name!r}"
 
 
 def claims_of(logs: Iterable[str]) -> dict[str, int]:

@@ -18,6 +18,7 @@ from ..ports import Entropy
 from .journal import Journal, Record, sync_directory
 from .log import ReplicaLog
 from .receipts import Receipts
+from .roster import describe_log
 
 __all__ = ["Storage", "family_of", "is_in_use"]
 
@@ -201,7 +202,9 @@ class Storage:
         if keys := self.families[family]:
             return keys.decrypt(record, f"replica/{family}", name)
         if key_id(record):
-            raise MissingKey(f"{family!r} is encrypted", hint="declare the map with encrypt=")
+            raise MissingKey(
+                f"the data of {describe_log(family)} is encrypted", hint="declare the map with encrypt="
+            )
         return record
 
     def _roll_back(self) -> None:

@@ -26,7 +26,7 @@ from .log import ReplicaLog
 from .messenger import Addressed, Messenger
 from .placement import Placement
 from .registry import Registry
-from .roster import Replica, ReplicaState, Roster, digest_of
+from .roster import Replica, ReplicaState, Roster, describe_log, digest_of
 from .storage import Storage
 from .transfer import Transfers
 
@@ -174,7 +174,9 @@ class Synchronizer:
     def log(self, name: str) -> ReplicaLog:
         """Return a log that another node has named. Raises `Unavailable` if this program has no such map."""
         if name not in self._logs:
-            raise Unavailable(f"this node does not declare the map {name!r:.80}", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(
+                f"this node does not declare {describe_log(name):.120}", outcome=Outcome.NOT_APPLIED
+            )
         return self._logs[name]
 
     def follow_roster(self) -> None:
@@ -349,7 +351,7 @@ class Synchronizer:
             elif peer.transfer is None and not view.seen.dominates(meet([overdue, log.floor])):
                 # A gap that is younger than a round will probably be filled from another node's history.
                 sending = partial(self._send_state, peer, view, log)
-                peer.transfer = self._background.run(f"sending the state of {log.name}", sending)
+                peer.transfer = self._background.run(f"sending the state of {log}", sending)
         return Request(self._roster.me, logs, self._roster.digest)
 
     async def _send_state(self, peer: Peer, view: _View, log: ReplicaLog) -> None:
@@ -371,9 +373,7 @@ class Synchronizer:
         peer.clock_offset_s = reply.time_ms / 1000 + (self._clock.monotonic() - began) / 2 - peer.contact_at
         peer.clock_origin_s = peer.contact_at + peer.clock_offset_s - self._clock.boottime()
         agreed, ask_again = reply.roster == self._roster.digest, False
-        if (
-            not agreed
-        ):  # First, because no write may count a confirmation but miss a claim that came before it.
+        if not agreed:  # First: no write may count a confirmation but miss a claim that came before it.
             ask_again = await exchange_rosters(self._messenger, self._roster, peer.record)
         for name in request.logs:
             if (report := reply.logs.get(name)) is None or self._roster.mismatched(peer.record, name):
@@ -388,7 +388,9 @@ class Synchronizer:
             view.revision, view.refusal = report.revision, report.refusal
             view.complete, view.agreed_at = report.complete, revision if agreed else -1
             if report.refusal and report.refusal != peer.problem:
-                _log.warning("%s refuses changes of %s: %s", peer.record.name, name, report.refusal)
+                _log.warning(
+                    "%s refuses changes of %s: %s", peer.record.name, self._logs[name], report.refusal
+                )
         if request.survey and revision == self._roster.revision:
             peer.survey = ask_again
         if peer.failures or not request.survey:

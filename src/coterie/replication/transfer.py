@@ -15,7 +15,7 @@ from ..errors import CorruptData, CoterieError, TooLarge
 from .history import Numbers
 from .log import ReplicaLog
 from .messenger import TIMEOUT_S, Messenger
-from .roster import Replica
+from .roster import Replica, describe_log
 from .table import Table, decode_rows, encode_rows
 
 __all__ = ["Transfers"]
@@ -95,9 +95,7 @@ class Transfers:
         self._incoming[log.name], incoming.position, incoming.expires = incoming, piece.position, expires
         if not piece.data:
             incoming.transfer, incoming.expires = 0, float("inf")
-            joining = self._background.run(
-                f"merging a state of {log.name}", lambda: self._join(log, incoming)
-            )
+            joining = self._background.run(f"merging a state of {log}", lambda: self._join(log, incoming))
             await asyncio.wait([joining], timeout=1)
         return True
 
@@ -106,7 +104,7 @@ class Transfers:
             await log.join(incoming.table, incoming.seen)
             self._messenger.counters.state_joins += 1
         except CoterieError as error:  # The peer will send it again, after a pause.
-            _log.warning("a state of %s was not merged: %s", log.name, error)
+            _log.warning("a state of %s was not merged: %s", log, error)
             await asyncio.sleep(_IDLE_S)
         finally:
             self._incoming.pop(log.name, None)
@@ -115,10 +113,12 @@ class Transfers:
 def _add(incoming: _Incoming, piece: Piece) -> None:
     incoming.chunk += piece.data
     if len(incoming.chunk) > _MAX_CHUNK_BYTES:
-        raise TooLarge(f"a key of {piece.log!r} holds more than {_MAX_CHUNK_BYTES:,} bytes")
+        raise TooLarge(f"a key of {describe_log(piece.log)} holds more than {_MAX_CHUNK_BYTES:,} bytes")
     if piece.ends_chunk or (incoming.chunk and not piece.data):
         for key, entries in decode_rows(bytes(incoming.chunk)):
             if not all(incoming.seen.covers(entry[1:3]) for entry in entries):
-                raise CorruptData(f"a state of {piece.log!r} holds an update that its version vector lacks")
+                raise CorruptData(
+                    f"a state of {describe_log(piece.log)} holds an update that its version vector lacks"
+                )
             incoming.table.set(key, entries)
         incoming.chunk.clear()

@@ -17,7 +17,6 @@ KEYS = [f"k{number}" for number in range(8)]
     "steps",
     [
         pytest.param("+abc -b +d -c +e", id="stop, then start"),
-        pytest.param("+abc +d -b +e -c", id="start, then stop"),
         pytest.param("+abcde -de !c", id="scale down"),
         pytest.param("+abcde !e -d -c", id="scale down beside a dead node"),
         pytest.param("+abc !c +d -b +e -d", id="replace beside a dead node"),

@@ -116,6 +116,7 @@ async def test_keys_of_stopped_nodes_do_not_read_as_empty(site: Site) -> None:
     await site.stop("abc")
     await site.start("d", spread)  # It has met none of them.
     await refused(site.on("d", likes.get(here)), "bring back a, b, c")
+    await refused(site.on("d", anext(likes.scan())), "no replica of the map 'likes' answered")
     await refused(site.on("d", like(here)), "bring back a, b, c")
     await site.start("a", spread)
     assert not site.nodes["a"].ready()
