@@ -333,3 +333,19 @@ async def test_a_datagram_to_nobody_leaves_no_complaint_behind(wires: Wires, tmp
     await eventually(lambda: len(asyncio.all_tasks()) == before)  # It has tried to connect.
     gc.collect()
     assert complaints == []
+
+
+async def test_a_connection_that_is_cancelled_as_it_opens_is_cleaned_up(
+    wires: Wires, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await wires.listen()
+    channel, made = cast("Any", wires.channel()), list[Any]()
+    opening = asyncio.create_task(channel._open_connection())
+
+    def cancel(connection: object) -> None:
+        made.append(connection)
+        opening.cancel()
+
+    monkeypatch.setattr(channel, "start_tls", cancel)
+    await asyncio.wait([opening])
+    await eventually(made[0].closed.done)

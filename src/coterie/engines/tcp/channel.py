@@ -79,6 +79,14 @@ class CallingConnection(Calling, TcpConnection):
         super().lost(reason)
         self._channel.replaced.pop(self, None)
 
+    def discard(self) -> None:
+        """Close a connection whose opening has failed or was cancelled."""
+        self.ready.cancel()
+        if (transport := self._transport) is not None:
+            transport.abort()
+            if not transport.is_closing():  # uvloop has closed it on cancellation, and will not say so.
+                self.connection_lost(None)
+
     def worth_a_warning(self) -> bool:
         # Nothing is wrong with a peer that drains, and one line is enough for a series of failures.
         return not isinstance(self.reason, Unavailable) and self._channel.may_warn()
@@ -169,23 +177,26 @@ class TcpChannel(CallChannel[CallingConnection]):
         if self._credentials is not None:
             self._credentials.check(self._credentials.contexts().certificate)  # A TLS alert would say less.
 
-        def protocol() -> CallingConnection:
-            return CallingConnection(self, config, self._entropy.secret(16))
+        made: list[CallingConnection] = []
 
-        transport: Any
+        def protocol() -> CallingConnection:
+            made.append(CallingConnection(self, config, self._entropy.secret(16)))
+            return made[-1]
+
         async with asyncio.timeout(config.connect_timeout_s):
-            if where.path:
-                transport, connection = await self._loop.create_unix_connection(protocol, where.path)
-            elif where.tunnel:
-                if config.tunnels is None:
-                    raise Unavailable("it is behind a tunnel: give its --tunnel to all nodes and callers")
-                transport, connection = await config.tunnels.dial(protocol, where.tunnel)
-            else:
-                transport, connection = await self._loop.create_connection(protocol, where.host, where.port)
             try:
+                if where.path:
+                    _, connection = await self._loop.create_unix_connection(protocol, where.path)
+                elif not where.tunnel:
+                    _, connection = await self._loop.create_connection(protocol, where.host, where.port)
+                elif config.tunnels is not None:
+                    _, connection = await config.tunnels.dial(protocol, where.tunnel)
+                else:
+                    raise Unavailable("it is behind a tunnel: give its --tunnel to all nodes and callers")
                 await connection.ready
             except BaseException:
-                transport.abort()
+                for each in made:
+                    each.discard()
                 raise
         connection.peer = self.address
         return connection
