@@ -70,7 +70,7 @@ def test_the_sample_program_is_right() -> None:
     assert isinstance(names["config"], NodeConfig)
 
 
-EDGE = ("edge", "sync", "sync_every_s")
+EDGE = ("edge", "sync", "sync_every_s", "local_services")
 
 
 # These settings exclude each other.
@@ -94,7 +94,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[
         "log_level": "info",
         "log_format": "json",
         "edge_maps": "m", "edge": "wss://c", "sync": "m=a/", "sync_every_s": 60.0, "edge_token": "t",
-        "edge_ca": "ca.pem", "edge_certificate": "edge.pem",
+        "edge_ca": "ca.pem", "edge_certificate": "edge.pem", "local_services": "Display",
     }  # fmt: skip
     assert set(values) == set(OPTIONS)
     values = {name: value for name, value in values.items() if name not in without}
