@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 from contextlib import suppress
+from socket import socket
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ from coterie.node import Node, NodeConfig
 from coterie.ports.guarantees import Durability
 from coterie.ports.store import Commit, Put
 from coterie.testing import lab
+from coterie.testing.lab.network import reserve_port
 
 pytestmark = pytest.mark.slow("src/coterie/engines/redis")
 
@@ -129,7 +131,11 @@ async def test_the_durability_is_what_the_settings_give(
 async def test_servers_that_cannot_keep_the_contract_are_refused(
     settings: dict[str, str], message: str
 ) -> None:
-    async with lab.start("valkey", settings=settings) as cluster:
+    reserved: list[socket] = []
+    bus = {"cluster-port": str(reserve_port(reserved))}  # The default port may be in use.
+    async with lab.start("valkey", settings=settings | bus) as cluster:
+        for each in reserved:
+            each.close()
         assert message in await refusal_of(cluster.url, InvalidConfiguration)
 
 
