@@ -11,6 +11,7 @@ import shlex
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import msgspec
@@ -107,14 +108,13 @@ async def test_a_large_cluster_delays_its_pings_until_somebody_waits(monkeypatch
     monkeypatch.setattr(health, "_FEW_PEERS", 1)
     monkeypatch.setattr(health, "_SPREAD_S", 3600.0)
     async with Clinic(App("a"), 3) as clinic:
-        pings: list[None] = []
-        clinic.nodes[2].runtime.control.answer("ping", lambda: pings.append(None) or "")
+        monkeypatch.setattr(health, "ask", ping := Mock(wraps=health.ask))  # Failure detection pings too.
         await clinic.checks()
-        assert not pings
+        assert not ping.called
         token = TIMEOUT_S.set(60.0)
         await clinic.checks()
         TIMEOUT_S.reset(token)
-        assert len(pings) == 2
+        assert ping.call_count == 6
         monkeypatch.setattr(health, "_SPREAD_S", 0.05)
         clinic.network.cut("a-2", "a-3")
         await clinic.finds("partition", "a-2 cannot reach a-3")

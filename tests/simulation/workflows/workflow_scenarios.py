@@ -116,6 +116,7 @@ class Trips:
         async def listen() -> int:
             return await wait_for(self.guests)
 
+        self.book, self.unbook = book, unbook
         self.travel = travel
         self.listen = listen
 
@@ -206,8 +207,20 @@ async def under_faults(world: World) -> dict[str, Any]:
 
 
 async def paused_owner(world: World) -> dict[str, Any]:
-    """A run is cancelled while its node stands still. Once undone, it stays undone when the node goes on."""
+    """A run is cancelled while its node stands still. Once undone, it stays undone when the node wakes up."""
     trips, engine = Trips(), StandIn(world)
+
+    @trips.app.transactional
+    async def confirm(txn: Transaction, trip: str) -> None:
+        # It reads nothing, so a node that wakes up commits before it learns that its lease is over.
+        await asyncio.sleep(2)
+        txn.put(trips.stories, trip, ["confirmed"])
+
+    @trips.app.workflow
+    async def fly(trip: str) -> None:
+        await step(trips.book, trip, "flight", undo=trips.unbook)
+        await step(confirm, trip)
+
     await engine.start()
     for name in NODES:
         await world.start(name, run_node, engine, trips.app)
@@ -215,10 +228,10 @@ async def paused_owner(world: World) -> dict[str, Any]:
     async def client() -> None:
         async with connected(engine, trips.app):
             for trip in ("1-free", "2-free", "3-free"):
-                handle = await trips.travel.start(trip, 0.3, id=trip)
+                handle = await fly.start(trip, id=trip)
                 while not await trips.stories.get(trip):
                     await asyncio.sleep(0.01)
-                owner = (await trips.travel.runs().read(handle.path)).node
+                owner = (await fly.runs().read(handle.path)).node
                 world.pause(owner, 10.0)
                 await handle.cancel()
                 with suppress(Cancelled):
