@@ -13,11 +13,23 @@
 Run it with `coterie run shop:app`.
 """
 
-from typing import TYPE_CHECKING
-
+from .actors import Actor, reentrant
 from .app.app import App
 from .codec import EncryptionKeys
 from .context import Principal
+from .coordination import JobPolicy, Lease, Tick
+from .crdt import (
+    AddWinsSet,
+    Counter,
+    Flag,
+    Mergeable,
+    MultiValue,
+    Record,
+    Register,
+    RemoveWinsSet,
+    Sequence,
+    Text,
+)
 from .errors import (
     AlreadyExists,
     CallCycle,
@@ -42,79 +54,32 @@ from .errors import (
     Unavailable,
 )
 from .ports import SqlConnection
+from .replication.maps import MergedMap
+from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
+from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
+from .runtime.secrets import Secret
+from .runtime.sessions import Session
+from .runtime.tenancy import Quota, as_tenant
+from .services import Replicated, idempotent, limit, policy, priority, quorum
+from .state import Database, Item, MapChange, Split, StrongMap, Transaction
+from .state.caches import MapCache
+from .state.counters import StrongCounter
+from .state.indexes import Index
+from .topics import Event, Sliding, Topic, Tumbling
 from .version import __version__ as __version__
-
-if TYPE_CHECKING:
-    from .actors import Actor, reentrant
-    from .coordination import JobPolicy, Lease, Tick
-    from .crdt import (
-        AddWinsSet,
-        Counter,
-        Flag,
-        Mergeable,
-        MultiValue,
-        Record,
-        Register,
-        RemoveWinsSet,
-        Sequence,
-        Text,
-    )
-    from .replication.maps import MergedMap
-    from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
-    from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
-    from .runtime.secrets import Secret
-    from .runtime.sessions import Session
-    from .runtime.tenancy import Quota, as_tenant
-    from .services import Replicated, idempotent, limit, policy, priority, quorum
-    from .state import Database, Item, MapChange, Split, StrongMap, Transaction
-    from .state.caches import MapCache
-    from .state.counters import StrongCounter
-    from .state.indexes import Index
-    from .topics import Event, Sliding, Topic, Tumbling
-    from .workflows import (
-        Handle,
-        Query,
-        Signal,
-        Workflow,
-        gather,
-        now,
-        patched,
-        sleep,
-        step,
-        step_key,
-        wait_for,
-    )
-else:
-    from importlib import import_module
-
-    _BLOCKS = {
-        "Index": "state.indexes",
-        "MapCache": "state.caches",
-        "StrongCounter": "state.counters",
-        "MergedMap": "replication.maps",
-        **dict.fromkeys(("Actor", "reentrant"), "actors"),
-        "Secret": "runtime.secrets",
-        "Session": "runtime.sessions",
-        **dict.fromkeys(("Quota", "as_tenant"), "runtime.tenancy"),
-        **dict.fromkeys(("ANYONE", "MEMBERS", "Question", "Role"), "runtime.rules"),
-        **dict.fromkeys(("acting_as", "allow", "principal"), "runtime.rules"),
-        **dict.fromkeys(("JobPolicy", "Lease", "Tick"), "coordination"),
-        **dict.fromkeys(("AddWinsSet", "RemoveWinsSet", "Counter", "Flag", "MultiValue", "Register"), "crdt"),
-        **dict.fromkeys(("Mergeable", "Record", "Sequence", "Text"), "crdt"),
-        **dict.fromkeys(("Hedge", "Policy", "Retry", "deadline", "idempotency_key"), "resilience"),
-        **dict.fromkeys(("Replicated", "idempotent", "limit", "policy", "priority", "quorum"), "services"),
-        **dict.fromkeys(("Database", "Item", "MapChange", "Split", "StrongMap", "Transaction"), "state"),
-        **dict.fromkeys(("Event", "Sliding", "Topic", "Tumbling"), "topics"),
-        **dict.fromkeys(("Handle", "Signal", "Query", "Workflow"), "workflows"),
-        **dict.fromkeys(("gather", "now", "patched", "sleep", "step", "step_key", "wait_for"), "workflows"),
-    }
-
-    def __getattr__(name: str) -> object:
-        """Load a block with the first of its names that a program uses."""
-        if name not in _BLOCKS:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f".{_BLOCKS[name]}", __name__), name)
-
+from .workflows import (
+    Handle,
+    Query,
+    Signal,
+    Workflow,
+    gather,
+    now,
+    patched,
+    sleep,
+    step,
+    step_key,
+    wait_for,
+)
 
 __all__ = [
     "ANYONE",

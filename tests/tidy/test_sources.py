@@ -25,8 +25,8 @@ MAX_FILE_LINES = 500
 MAX_FUNCTION_LINES = 65
 MAY_ASK_THE_MACHINE = ("engines/", "cli/", "testing/")
 MAY_ASK_THE_MACHINE += ("telemetry/log_output.py",)  # Its thread serves the process, and no node.
-INSTALLED = ["starlette", "uvicorn", "rich", "click", "sqlite3", "prometheus_client", "pydantic", "uvloop"]
-NOT_TO_DECLARE = ["asyncio", "ssl", "logging", "pathlib", "urllib.parse", "zoneinfo", "difflib"]
+EXTRAS = ["aiormq", "asyncpg", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
+EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 
 
 @functools.cache
@@ -81,8 +81,7 @@ def test_a_file_says_what_it_offers() -> None:
             for target in node.targets
             if isinstance(target, ast.Name)
         }
-        # The names of a package whose modules are loaded later are in its `api.py`.
-        empty = name.endswith("__init__.py") and (len(tree.body) == 1 or name[:-11] + "api.py" in TEXTS)
+        empty = name.endswith("__init__.py") and len(tree.body) == 1
         # A module of checks offers all that it marks so.
         checks = any("check" in map(ast.unparse, function.decorator_list) for function in functions(tree))
         if not (empty or checks or "__all__" in assigned or name.endswith("__main__.py")):
@@ -161,30 +160,9 @@ def loaded_by(program: str) -> set[str]:
     return set(out.split())
 
 
-def test_an_import_of_the_package_stays_light() -> None:
-    loaded = loaded_by("import coterie; coterie.App('shop')")
-    assert not loaded & {*INSTALLED, *NOT_TO_DECLARE}
-    # A block is loaded with its first declaration.
-    blocks = {"services", "state", "coordination", "workflows", "resilience", "runtime"}
-    assert not loaded & {f"coterie.{block}.api" for block in blocks}
-
-
-def test_a_program_loads_what_it_declares() -> None:
+def test_engines_and_extras_are_loaded_only_when_they_are_used() -> None:
     loaded = loaded_by("import coterie; coterie.App('shop').map('stock', int)")
-    assert "coterie.state.maps" in loaded
-    assert not loaded & {*INSTALLED, "coterie.coordination.api", "coterie.workflows.api"}
-
-
-def test_a_node_loads_only_the_blocks_of_its_app() -> None:
-    loaded = loaded_by(
-        "import asyncio, coterie, coterie.node as n\n"
-        "async def main():\n"
-        "    node = n.Node(coterie.App('shop'), n.NodeConfig(engine='memory://', http='127.0.0.1:0'))\n"
-        "    await node.start(); await node.close()\n"
-        "asyncio.run(main())"
-    )
-    assert "coterie.services.block" in loaded
-    assert not loaded & {f"coterie.{each}.block" for each in ("topics", "workflows", "actors", "replication")}
+    assert not loaded & set(EXTRAS)
 
 
 def test_no_commit_names_a_machine() -> None:

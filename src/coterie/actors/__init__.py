@@ -4,11 +4,7 @@ The block combines three others. An actor type is a service, so it has the same 
 routes. Its state is a strong map. Nodes share its partitions the way they share those of a consumer group.
 """
 
-from typing import TYPE_CHECKING
+from .actor import Actor, reentrant
+from .spec import ActorOptions, ActorSpec
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = ["Actor", "ActorOptions", "ActorSpec", "reentrant"]

@@ -1,17 +1,14 @@
-"""How an app declares actors. The rest of the block is loaded with the first one."""
+"""How an app declares actors."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import Any, TypeVar, Unpack, overload
 
-from .. import actors
 from ..services.declarations import ServiceDeclarations
 from ..state.declarations import StateDeclarations
-
-if TYPE_CHECKING:
-    from .actor import Actor
-    from .spec import ActorOptions
+from .actor import Actor
+from .spec import ActorOptions, ActorSpec
 
 __all__ = ["ActorDeclarations"]
 
@@ -33,7 +30,7 @@ class ActorDeclarations(ServiceDeclarations, StateDeclarations):
         """
 
         def declare(cls: type[A]) -> type[A]:
-            self.declare("actor", actors.ActorSpec(self, cls, options))
+            self.declare("actor", ActorSpec(self, cls, options))
             self.features.add("actors")
             return cls
 

@@ -1,10 +1,6 @@
 """What a program declares: services, state, transactions. Pure data; a `Node` runs it."""
 
-from typing import TYPE_CHECKING
+from .app import App
+from .target import load_app
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = ["App", "load_app"]

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING
 
 from ..actors.declarations import ActorDeclarations
 from ..coordination.declarations import CoordinationDeclarations
+from ..node import Connection, MountedNode, asgi, connect
 from ..resilience.declarations import LimitDeclarations
+from ..runtime import NodeConfig
 from ..services.declarations import ServiceDeclarations
 from ..state.declarations import StateDeclarations
 from ..topics.declarations import TopicDeclarations
 from ..workflows.declarations import WorkflowDeclarations
 from .trials import TrialDeclarations
-
-if TYPE_CHECKING:
-    from ..node import Connection, MountedNode
-    from ..runtime import NodeConfig
 
 __all__ = ["App"]
 
@@ -45,8 +42,6 @@ class App(
 
         `engine` is the URL of the engine that the nodes run on; by default what `coterie run` would use.
         """
-        from ..node import connect  # only a program that runs loads the node
-
         return connect(self, engine=engine, config=config)
 
     def asgi(self, *, config: NodeConfig | None = None) -> MountedNode:
@@ -54,6 +49,4 @@ class App(
 
         Mount it in FastAPI or Starlette, or run it with any ASGI server.
         """
-        from ..node import asgi
-
         return asgi(self, config=config)

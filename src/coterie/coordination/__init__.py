@@ -4,11 +4,42 @@ A lock of a distributed system is a lease: a holder that is paused for too long 
 every lease has a token that only rises, and a write that names the lease is refused once the lease is over.
 """
 
-from typing import TYPE_CHECKING
+from .barrier import Barrier
+from .block import CoordinationBlock
+from .coordination import Coordination
+from .cron import Cron, Every
+from .declarations import CoordinationDeclarations
+from .election import Election, Leader
+from .leaders import LeaderFunction
+from .lease import Lease
+from .locks import Lock, ReadWriteLock, Semaphore
+from .schedule import Job, JobRunner, Tick
+from .schedule_machine import JobPolicy, Run, RunStatus
+from .sequence import Sequence
+from .settings import Settings, SettingsFeed, SettingsVersion
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = [
+    "Barrier",
+    "Coordination",
+    "CoordinationBlock",
+    "CoordinationDeclarations",
+    "Cron",
+    "Election",
+    "Every",
+    "Job",
+    "JobPolicy",
+    "JobRunner",
+    "Leader",
+    "LeaderFunction",
+    "Lease",
+    "Lock",
+    "ReadWriteLock",
+    "Run",
+    "RunStatus",
+    "Semaphore",
+    "Sequence",
+    "Settings",
+    "SettingsFeed",
+    "SettingsVersion",
+    "Tick",
+]

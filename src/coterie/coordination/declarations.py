@@ -1,27 +1,21 @@
-"""How an app declares locks, leaders, schedules and configurations.
-
-The rest of the block is loaded with the first declaration.
-"""
+"""How an app declares locks, leaders, schedules and configurations."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-from .. import coordination
 from ..runtime.declarations import Declarations, checked_function, checked_name
-
-if TYPE_CHECKING:
-    from .barrier import Barrier
-    from .cron import Schedule
-    from .election import Election
-    from .leaders import LeaderFunction
-    from .lease import Lease
-    from .locks import Lock, Lockable, ReadWriteLock, Semaphore
-    from .schedule import Job
-    from .schedule_machine import JobPolicy
-    from .sequence import Sequence
-    from .settings import Settings
+from .barrier import Barrier
+from .cron import Cron, Every, Schedule
+from .election import Election
+from .leaders import LeaderFunction
+from .lease import Lease
+from .locks import Lock, Lockable, ReadWriteLock, Semaphore
+from .schedule import Job
+from .schedule_machine import JobPolicy
+from .sequence import Sequence
+from .settings import Settings
 
 __all__ = ["CoordinationDeclarations"]
 
@@ -44,17 +38,17 @@ class CoordinationDeclarations(Declarations):
     @property
     def leaders(self) -> Mapping[str, LeaderFunction]:
         """The functions of leaders, by the name of the election."""
-        return self.declared(coordination.LeaderFunction)
+        return self.declared(LeaderFunction)
 
     @property
     def jobs(self) -> Mapping[str, Job]:
         """The scheduled functions, by name."""
-        return self.declared(coordination.Job)
+        return self.declared(Job)
 
     @property
     def configs(self) -> Mapping[str, Settings[Any]]:
         """The shared configurations, by name."""
-        return self.declared(coordination.Settings)
+        return self.declared(Settings)
 
     def lock(self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False) -> Lock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`.
@@ -62,37 +56,33 @@ class CoordinationDeclarations(Declarations):
         With `per_tenant`, each tenant has its own lock of that name, and code without a tenant gets
         `PermissionDenied`. The same goes for the other locks, barriers, elections and sequences.
         """
-        return self._named("lock", coordination.Lock(name, wait_s=wait_s, per_tenant=per_tenant))
+        return self._named("lock", Lock(name, wait_s=wait_s, per_tenant=per_tenant))
 
     def read_write_lock(
         self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False
     ) -> ReadWriteLock:
         """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
-        return self._named(
-            "read-write lock", coordination.ReadWriteLock(name, wait_s=wait_s, per_tenant=per_tenant)
-        )
+        return self._named("read-write lock", ReadWriteLock(name, wait_s=wait_s, per_tenant=per_tenant))
 
     def semaphore(
         self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
     ) -> Semaphore:
         """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
-        return self._named(
-            "semaphore", coordination.Semaphore(name, places, wait_s=wait_s, per_tenant=per_tenant)
-        )
+        return self._named("semaphore", Semaphore(name, places, wait_s=wait_s, per_tenant=per_tenant))
 
     def barrier(
         self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
     ) -> Barrier:
         """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
-        return coordination.Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant)
+        return Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant)
 
     def election(self, name: str, *, wait_s: float | None = None, per_tenant: bool = False) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
-        return self._named("election", coordination.Election(name, wait_s=wait_s, per_tenant=per_tenant))
+        return self._named("election", Election(name, wait_s=wait_s, per_tenant=per_tenant))
 
     def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> Sequence:
         """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
-        return coordination.Sequence(name, block=block, per_tenant=per_tenant)
+        return Sequence(name, block=block, per_tenant=per_tenant)
 
     def _named(self, kind: str, lock: L) -> L:
         if len(self.locks) < _MOST_LOCKS:
@@ -109,7 +99,7 @@ class CoordinationDeclarations(Declarations):
 
         def declare(function: D) -> D:
             checked_function(f"the leader {name!r}", function, "lease")
-            self.declare("leader", coordination.LeaderFunction(name, function))
+            self.declare("leader", LeaderFunction(name, function))
             return function
 
         return declare
@@ -123,9 +113,7 @@ class CoordinationDeclarations(Declarations):
         `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
         node dies; by default `JobPolicy()`.
         """
-        return self._scheduled(
-            coordination.Every(seconds), name, policy or coordination.JobPolicy(grace_s=min(60.0, seconds))
-        )
+        return self._scheduled(Every(seconds), name, policy or JobPolicy(grace_s=min(60.0, seconds)))
 
     def cron(
         self, expression: str, *, tz: str = "UTC", name: str | None = None, policy: JobPolicy | None = None
@@ -134,14 +122,14 @@ class CoordinationDeclarations(Declarations):
 
         Otherwise as `every`. `coterie.coordination.cron` has the syntax, and what happens when clocks change.
         """
-        return self._scheduled(coordination.Cron(expression, tz), name, policy or coordination.JobPolicy())
+        return self._scheduled(Cron(expression, tz), name, policy or JobPolicy())
 
     def _scheduled(
         self, schedule: Schedule, name: str | None, policy: JobPolicy
     ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
         def declare(function: Callable[..., Awaitable[object]]) -> Job:
             checked_function("what runs on a schedule", function)
-            job = coordination.Job(name or str(getattr(function, "__name__", "")), function, schedule, policy)
+            job = Job(name or str(getattr(function, "__name__", "")), function, schedule, policy)
             return self.declare("scheduled function", job)
 
         return declare
@@ -159,6 +147,4 @@ class CoordinationDeclarations(Declarations):
         `validate` raises `ValueError` for a value that makes no sense. The newest `keep` versions can be read
         again and rolled back to.
         """
-        return self.declare(
-            "configuration", coordination.Settings(model, name=name, validate=validate, keep=keep)
-        )
+        return self.declare("configuration", Settings(model, name=name, validate=validate, keep=keep))

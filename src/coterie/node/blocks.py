@@ -4,13 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from ..actors.block import ActorBlock
 from ..coordination import CoordinationBlock
 from ..detection import DetectionBlock
+from ..detection.health import HealthBlock
+from ..edge.block import EdgeBlock
+from ..edge.centre import CentreBlock
 from ..membership import MembershipBlock
+from ..replication.block import ReplicationBlock
 from ..resilience import LimitBlock
 from ..runtime import Block, Declarations, NodeConfig, Ports
+from ..runtime.logs import LogBlock
+from ..runtime.session_block import SessionBlock
+from ..security.exports import ExportBlock
+from ..security.permission_block import PermissionBlock
+from ..security.secret_block import SecretBlock
+from ..security.tenant_block import TenantBlock
 from ..services import ServiceBlock
 from ..state import StateBlock
+from ..topics import TopicBlock
+from ..workflows import WorkflowBlock
+from .tls import TlsBlock
 from .tracing import TracingBlock
 
 __all__ = ["blocks_of", "blocks_of_process"]
@@ -19,32 +33,22 @@ _AUTHENTICATORS = {"oidc", "api_keys", "client_ca", "login"}
 
 
 def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
-    """Yield the blocks that `app` needs, or all blocks for None. Unused blocks are not even imported."""
+    """Yield the blocks that `app` needs, or all blocks for None."""
 
     def uses(feature: str) -> bool:
         return app is None or feature in app.features
 
     if uses("sessions"):
-        from ..runtime.session_block import SessionBlock
-
         yield SessionBlock
     yield from (MembershipBlock, DetectionBlock)
     if uses("replication"):
-        from ..replication.block import ReplicationBlock
-
         yield ReplicationBlock
     yield from (StateBlock, LimitBlock, CoordinationBlock, ServiceBlock)
     if uses("workflows"):
-        from ..workflows import WorkflowBlock
-
         yield WorkflowBlock
     if uses("topics"):
-        from ..topics import TopicBlock
-
         yield TopicBlock
     if uses("actors"):
-        from ..actors.block import ActorBlock
-
         yield ActorBlock
 
 
@@ -56,49 +60,32 @@ def blocks_of_process(
     if config.tracing == "on":
         yield TracingBlock
     if config.edge:  # An edge is the only member of a cluster of its own.
-        from ..edge.block import EdgeBlock
-
         yield from (MembershipBlock, DetectionBlock, EdgeBlock, ServiceBlock)
     else:
         yield from blocks_of(app)
     if node and config.edge_maps:
-        from ..edge.centre import CentreBlock
-
         yield CentreBlock
     yield from extra
     yield from _access_control(app, config, node=node)
     if node:
-        from ..detection.health import HealthBlock
-        from ..runtime.logs import LogBlock
-
         yield from (LogBlock, HealthBlock)
 
 
 def _credentials(app: Declarations, config: NodeConfig, ports: Ports) -> Iterator[type[Block]]:
     if "secrets" in app.features or config.secrets:
-        from ..security.secret_block import SecretBlock
-
         yield SecretBlock
     if ports.credentials is not None and ports.credentials.from_key:
-        from .tls import TlsBlock
-
         yield TlsBlock
     elif ports.credentials is not None:
-        from .certificates import CertificateBlock
+        from .certificates import CertificateBlock  # It needs the extra `security`.
 
         yield CertificateBlock
 
 
 def _access_control(app: Declarations, config: NodeConfig, *, node: bool) -> Iterator[type[Block]]:
     if app.rules or app.grants or (node and config.gateway.keys() & _AUTHENTICATORS):
-        from ..security.permission_block import PermissionBlock
-
         yield PermissionBlock
     if "exports" in app.features or config.tls_peers:
-        from ..security.exports import ExportBlock
-
         yield ExportBlock
     if "tenants" in app.features:
-        from ..security.tenant_block import TenantBlock
-
         yield TenantBlock

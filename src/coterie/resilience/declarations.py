@@ -1,19 +1,15 @@
-"""How an app declares shared rate limits, and follows its policies.
-
-The rest of the block is loaded with the first declaration.
-"""
+"""How an app declares shared rate limits, and follows its policies."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
-from .. import resilience
 from ..runtime.declarations import Declarations, checked_name
-
-if TYPE_CHECKING:
-    from ..runtime.events import Listener
-    from .shared_rate import RateLimit, WhenUnsure
+from ..runtime.events import Listener
+from .block import PolicyListener
+from .rate import Rate
+from .shared_rate import RateLimit, WhenUnsure
 
 __all__ = ["LimitDeclarations"]
 
@@ -26,7 +22,7 @@ class LimitDeclarations(Declarations):
     @property
     def rate_limits(self) -> Mapping[str, RateLimit]:
         """The rate limits, by name."""
-        return self.declared(resilience.RateLimit)
+        return self.declared(RateLimit)
 
     def rate_limit(
         self,
@@ -42,10 +38,10 @@ class LimitDeclarations(Declarations):
         `burst` units may be taken at once. `when_unsure` says what happens while the engine does not answer:
         `open` lets everything through, `closed` nothing.
         """
-        allowed = resilience.Rate(rate=rate, per=per, burst=max(1, round(rate)) if burst is None else burst)
+        allowed = Rate(rate=rate, per=per, burst=max(1, round(rate)) if burst is None else burst)
         return self.declare(
             "rate limit",
-            resilience.RateLimit(checked_name("a rate limit", name), allowed, when_unsure=when_unsure),
+            RateLimit(checked_name("a rate limit", name), allowed, when_unsure=when_unsure),
         )
 
     def on_policy(self, listener: L) -> L:
@@ -54,5 +50,5 @@ class LimitDeclarations(Declarations):
         The listener runs in the middle of a call, so it must be quick; what it raises is logged. Each attempt
         is an event as well, so calls cost a little more once there is a listener.
         """
-        self.observe(resilience.PolicyListener(listener))
+        self.observe(PolicyListener(listener))
         return listener

@@ -8,11 +8,51 @@ bindings[spec] = ServiceBinding(...)                   # how this node reaches t
 await shop.buy(order)                                  # in process if it is hosted here, else by the wire
 """
 
-from typing import TYPE_CHECKING
+from .admission import Admissions, MethodAdmission, limit, priority
+from .binding import Directory, ServiceBinding
+from .block import ServiceBlock
+from .client import ClientSpec, make_client, quorum
+from .declarations import ServiceDeclarations
+from .dispatch import Dispatcher
+from .instances import Instance, Instances
+from .ledger import ReplyLedger
+from .overrides import Sourced
+from .plans import Plans
+from .policies import Policies, idempotent, policy
+from .quorums import Quorum, Replicated
+from .registry import ErrorRegistry
+from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, admission_of, describe
+from .statistics import MethodStatistics
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = [
+    "Admission",
+    "Admissions",
+    "ClientSpec",
+    "Directory",
+    "Dispatcher",
+    "ErrorRegistry",
+    "Instance",
+    "Instances",
+    "MethodAdmission",
+    "MethodSpec",
+    "MethodStatistics",
+    "ParameterSpec",
+    "Plans",
+    "Policies",
+    "Quorum",
+    "Replicated",
+    "ReplyLedger",
+    "ServiceBinding",
+    "ServiceBlock",
+    "ServiceDeclarations",
+    "ServiceSpec",
+    "Sourced",
+    "admission_of",
+    "describe",
+    "idempotent",
+    "limit",
+    "make_client",
+    "policy",
+    "priority",
+    "quorum",
+]

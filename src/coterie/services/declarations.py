@@ -1,25 +1,19 @@
-"""How an app declares services, clients and errors.
-
-The rest of the block is loaded with the first service or client.
-"""
+"""How an app declares services, clients and errors."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import Any, TypeVar, cast, overload
 
-from .. import services
 from ..errors import InvalidConfiguration
+from ..resilience import AdaptiveLimitConfig, Balancer, Policy, QueueConfig
 from ..runtime.declarations import Declarations, checked_name
+from ..runtime.rules import Rule, Who
+from .client import ClientSpec, make_client
+from .instances import Instances
 from .registry import ErrorRegistry
-
-if TYPE_CHECKING:
-    from ..resilience import AdaptiveLimitConfig, Balancer, Policy, QueueConfig
-    from ..runtime.rules import Rule, Who
-    from .client import ClientSpec
-    from .instances import Instances
-    from .spec import Admission, ServiceSpec
+from .spec import Admission, ServiceSpec, admission_of, describe
 
 __all__ = ["ServiceDeclarations", "check_class", "rule_of"]
 
@@ -44,7 +38,7 @@ class ServiceDeclarations(Declarations):
         self.admission: Admission | None = None
         """The limit of each service that has none of its own."""
         if limit is not None or queue is not None:
-            self.admission = services.admission_of(f"the app {name!r}", limit, queue)
+            self.admission = admission_of(f"the app {name!r}", limit, queue)
         self.clients: dict[str, ServiceSpec] = {}
         """The services that have a client, whether or not this app hosts them."""
         self.actor_clients: dict[type, Callable[..., Any]] = {}
@@ -56,16 +50,14 @@ class ServiceDeclarations(Declarations):
     @property
     def services(self) -> Mapping[str, ServiceSpec]:
         """The services that each node hosts, by name."""
-        return self.declared(services.ServiceSpec)
+        return self.declared(ServiceSpec)
 
     def instances(self, service: type[Any] | str) -> Instances:
         """Return the nodes that offer a service, given its class or name: see `now()` and `watch()`."""
         if isinstance(service, str):
-            return services.Instances(service)
+            return Instances(service)
         known = (*self.services.values(), *self.clients.values())
-        return services.Instances(
-            next((spec.name for spec in known if spec.cls is service), service.__name__)
-        )
+        return Instances(next((spec.name for spec in known if spec.cls is service), service.__name__))
 
     @overload
     def service(self, cls: type[S]) -> type[S]: ...
@@ -107,7 +99,7 @@ class ServiceDeclarations(Declarations):
         def declare(cls: type[S]) -> type[S]:
             if hasattr(cls, "__coterie_actor__"):
                 raise InvalidConfiguration(f"{cls.__name__} is an actor", hint="declare it with @app.actor")
-            spec = services.describe(cls, name, policy=policy, limit=limit, queue=queue)
+            spec = describe(cls, name, policy=policy, limit=limit, queue=queue)
             checked_name("a service", spec.name)
             check_class(cls, "service")
             self.declare("service", spec)
@@ -164,7 +156,7 @@ class ServiceDeclarations(Declarations):
             Provider(app, version, _as_tuple(at), identity) if app or version or at or identity else None
         )
         known = (*self.services.values(), *self.clients.values())
-        spec = next((spec for spec in known if spec.cls is cls), None) or services.describe(cls)
+        spec = next((spec for spec in known if spec.cls is cls), None) or describe(cls)
         if provider is None:
             self.clients[spec.name] = spec
         else:
@@ -172,16 +164,14 @@ class ServiceDeclarations(Declarations):
             self.features.add("exports")
         tuned = None
         if policy is not None or balancer is not None or provider is not None:
-            tuned = services.ClientSpec(
-                service=spec, policy=policy, balancer=balancer, key=key, provider=provider
-            )
+            tuned = ClientSpec(service=spec, policy=policy, balancer=balancer, key=key, provider=provider)
             self.tuned.append(tuned)
         elif key is not None:
             raise InvalidConfiguration(
                 f"the key {key!r} is for a balancer, and there is none",
                 hint="for instance balancer=ConsistentHash()",
             )
-        return cast("S", services.make_client(spec, tuned))
+        return cast("S", make_client(spec, tuned))
 
     @overload
     def error(self, cls: E) -> E: ...

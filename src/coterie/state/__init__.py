@@ -5,11 +5,30 @@ is not certain. Every entry has a version, so `put(expect=version)` is a compare
 and writes several entries, and commits only if nothing that it has read has changed.
 """
 
-from typing import TYPE_CHECKING
+from .block import StateBlock
+from .declarations import StateDeclarations
+from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
+from .maps import Item, MapBinding, MapChange, StrongMap
+from .scanning import Scanning, scans
+from .split import Split
+from .transactions import Transaction, Transactional, TransactionBinding
+from .two_phase import Database
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = [
+    "Database",
+    "GroupMember",
+    "Item",
+    "MapBinding",
+    "MapChange",
+    "NeedsOwnCommit",
+    "Scanning",
+    "Split",
+    "StateBlock",
+    "StateDeclarations",
+    "StrongMap",
+    "Transaction",
+    "TransactionBinding",
+    "TransactionGroup",
+    "Transactional",
+    "scans",
+]

@@ -1,25 +1,23 @@
-"""How an app declares shared state. The rest of the block is loaded with the first declaration."""
+"""How an app declares shared state."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from .. import state
+from ..codec import EncryptionKeys
+from ..crdt import Mergeable
 from ..errors import InvalidConfiguration
 from ..ports.guarantees import Durability
+from ..replication.maps import MergedMap
 from ..runtime.declarations import Declarations, checked_function, checked_name
-
-if TYPE_CHECKING:
-    from ..codec import EncryptionKeys
-    from ..crdt import Mergeable
-    from ..replication.maps import MergedMap
-    from ..runtime.rules import Who
-    from .counters import StrongCounter
-    from .maps import StrongMap
-    from .split import Split
-    from .transactions import Transaction, Transactional
-    from .two_phase import Database
+from ..runtime.rules import Who
+from .counters import StrongCounter
+from .maps import StrongMap
+from .scanning import Scanning, scans
+from .split import Split
+from .transactions import Transaction, Transactional
+from .two_phase import Database
 
 __all__ = ["StateDeclarations"]
 
@@ -42,7 +40,7 @@ class StateDeclarations(Declarations):
     @property
     def maps(self) -> Mapping[str, StrongMap[Any]]:
         """The strong maps, by name."""
-        return self.declared(state.StrongMap)
+        return self.declared(StrongMap)
 
     @overload
     def map(
@@ -113,8 +111,8 @@ class StateDeclarations(Declarations):
             return self.declare("map", merged)
         if replicas:
             raise InvalidConfiguration(f'replicas= of the map {name!r} needs consistency="eventual"')
-        mapping = state.StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
-        if split is not None and split not in self.declared(state.Split).values():
+        mapping = StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
+        if split is not None and split not in self.declared(Split).values():
             raise InvalidConfiguration(f"split must be a result of this app's app.split(...), not {split!r}")
         self.declare("map", mapping)
         if split is not None:
@@ -129,7 +127,7 @@ class StateDeclarations(Declarations):
         keys raises `SplitApart`, even on one database. `until` cannot change once the data is spread.
         """
         self.features.add("splits")
-        return self.declare("split", state.Split(name, until))
+        return self.declare("split", Split(name, until))
 
     def counter(
         self,
@@ -168,7 +166,7 @@ class StateDeclarations(Declarations):
     @property
     def databases(self) -> Mapping[str, Database]:
         """The other databases, by name."""
-        return self.declared(state.Database)
+        return self.declared(Database)
 
     def database(self, name: str, url: str = "") -> Database:
         """Declare another database, which transactions can change together with the app's own state.
@@ -177,7 +175,7 @@ class StateDeclarations(Declarations):
         Without a `url`, the environment variable `COTERIE_DATABASE_<NAME>` has it, so that no password need
         stand in the program.
         """
-        return self.declare("database", state.Database(name, url))
+        return self.declare("database", Database(name, url))
 
     def transactional(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /
@@ -185,6 +183,6 @@ class StateDeclarations(Declarations):
         """Make a function of `(txn, ...)` a transaction over strong maps, called without the `txn`."""
         checked_function("a transaction", function, "txn")
         name = getattr(function, "__qualname__", "")
-        if state.scans(function) and name not in self.declared(state.Scanning):
-            self.declare("transaction", state.Scanning(name))
-        return state.Transactional(function)
+        if scans(function) and name not in self.declared(Scanning):
+            self.declare("transaction", Scanning(name))
+        return Transactional(function)

@@ -7,27 +7,9 @@
 under faults.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from .cluster import Cluster
-    from .fixtures import cluster_fixture
-    from .replays import replay_workflows
-    from .workflows import run_workflow
+from .cluster import Cluster
+from .fixtures import cluster_fixture
+from .replays import replay_workflows
+from .workflows import run_workflow
 
 __all__ = ["Cluster", "cluster_fixture", "replay_workflows", "run_workflow"]
-
-_PLACES = {
-    "Cluster": "cluster",
-    "cluster_fixture": "fixtures",
-    "replay_workflows": "replays",
-    "run_workflow": "workflows",
-}
-
-
-def __getattr__(name: str) -> Any:
-    # A node is loaded only for who asks for a cluster: histories and engines are checked without one.
-    if name in _PLACES:
-        return getattr(import_module(f".{_PLACES[name]}", __name__), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -4,11 +4,33 @@ The events are in the Log. The progress of each group is in the Store, so that a
 writes and what it publishes are one commit, whatever engine has the Log.
 """
 
-from typing import TYPE_CHECKING
+from .block import TopicBlock
+from .declarations import TopicDeclarations
+from .events import Event
+from .formats import CloudEvents, Format, Json, Raw
+from .schema_formats import Avro, Protobuf
+from .subscription import Options, Subscription
+from .topic import Topic
+from .views import Join, Sliding, Source, Tumbling, View, ViewStatus, fold_over
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = [
+    "Avro",
+    "CloudEvents",
+    "Event",
+    "Format",
+    "Join",
+    "Json",
+    "Options",
+    "Protobuf",
+    "Raw",
+    "Sliding",
+    "Source",
+    "Subscription",
+    "Topic",
+    "TopicBlock",
+    "TopicDeclarations",
+    "Tumbling",
+    "View",
+    "ViewStatus",
+    "fold_over",
+]

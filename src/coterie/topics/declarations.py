@@ -1,25 +1,21 @@
-"""How an app declares topics. The rest of the block is loaded with the first declaration."""
+"""How an app declares topics."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-from .. import topics
+from ..codec import EncryptionKeys
 from ..errors import InvalidConfiguration
 from ..runtime.declarations import Declarations
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from ..codec import EncryptionKeys
-    from ..runtime.rules import Who
-    from ..state import StrongMap, Transaction
-    from .formats import Format
-    from .subscription import Subscription
-    from .topic import Topic
-    from .views import Sliding, Tumbling, View
+from ..runtime.rules import Who
+from ..state import StrongMap, Transaction
+from .formats import Format
+from .subscription import Subscription
+from .topic import Topic
+from .views import Join, Sliding, Source, Tumbling, View, fold_over
 
 __all__ = ["TopicDeclarations"]
 
@@ -34,17 +30,17 @@ class TopicDeclarations(Declarations):
     @property
     def topics(self) -> Mapping[str, Topic[Any]]:
         """The topics, by name."""
-        return self.declared(topics.Topic)
+        return self.declared(Topic)
 
     @property
     def subscriptions(self) -> Mapping[str, Subscription[Any]]:
         """The handlers of events, by group and topic: `shipping/orders`."""
-        return self.declared(topics.Subscription)
+        return self.declared(Subscription)
 
     @property
     def views(self) -> Mapping[str, View]:
         """The views and joins, by name. A view has the name of its map."""
-        return self.declared(topics.View)
+        return self.declared(View)
 
     def topic(
         self,
@@ -75,7 +71,7 @@ class TopicDeclarations(Declarations):
         published it: handlers run for that tenant, and `read` shows it to no other.
         """
         partitions = partitions or (1 if at else 16)
-        topic = topics.Topic(
+        topic = Topic(
             name,
             tp,
             key=key,
@@ -124,9 +120,9 @@ class TopicDeclarations(Declarations):
         `InvalidArgument` if `initial` is not of the map's type.
         """
         _check_viewable(topic, into)
-        sources = [topics.Source(topic, key, at)]
-        operator = topics.fold_over(window)(sources, into, fold, into.encode(initial), then, window)
-        return self._declare_view(topics.View(into.name, operator, into, version))
+        sources = [Source(topic, key, at)]
+        operator = fold_over(window)(sources, into, fold, into.encode(initial), then, window)
+        return self._declare_view(View(into.name, operator, into, version))
 
     def join(
         self,
@@ -149,10 +145,8 @@ class TopicDeclarations(Declarations):
         publish happens exactly once. Keys, times, `version` and errors are as for `view`.
         """
         _check_viewable(left, right)
-        sources = [topics.Source(left, left_key, left_at), topics.Source(right, right_key, right_at)]
-        return self._declare_view(
-            topics.View(name, topics.Join(sources, window, then, unmatched), None, version)
-        )
+        sources = [Source(left, left_key, left_at), Source(right, right_key, right_at)]
+        return self._declare_view(View(name, Join(sources, window, then, unmatched), None, version))
 
     def _declare_view(self, view: View) -> View:
         self.declare("view", view)

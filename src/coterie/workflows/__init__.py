@@ -4,11 +4,34 @@ A run is an execution whose body is replayed from its journal. The body only say
 recorded, and waits.
 """
 
-from typing import TYPE_CHECKING
+from .block import WorkflowBlock
+from .declarations import WorkflowDeclarations
+from .queries import Query
+from .queues import Queue
+from .records import Head, Status
+from .runner import Runner
+from .runs import Runs
+from .signals import Signal
+from .steps import gather, now, patched, sleep, step, step_key, wait_for
+from .workflow import Handle, Workflow
 
-if TYPE_CHECKING:
-    from .api import *
-else:
-    from ..loading import names_of
-
-    __getattr__ = names_of(f"{__name__}.api")
+__all__ = [
+    "Handle",
+    "Head",
+    "Query",
+    "Queue",
+    "Runner",
+    "Runs",
+    "Signal",
+    "Status",
+    "Workflow",
+    "WorkflowBlock",
+    "WorkflowDeclarations",
+    "gather",
+    "now",
+    "patched",
+    "sleep",
+    "step",
+    "step_key",
+    "wait_for",
+]

@@ -1,22 +1,19 @@
-"""How an app declares workflows. The rest of the block is loaded with the first declaration."""
+"""How an app declares workflows."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, TypeVar, overload
 
-from .. import workflows
+from ..codec import EncryptionKeys
 from ..errors import InvalidConfiguration
 from ..runtime.declarations import Declarations
-
-if TYPE_CHECKING:
-    from ..codec import EncryptionKeys
-    from ..runtime.rules import Who
-    from .queries import Query
-    from .queues import Queue
-    from .signals import Signal
-    from .steps import Coro
-    from .workflow import Workflow
+from ..runtime.rules import Who
+from .queries import Query
+from .queues import Queue
+from .signals import Signal
+from .steps import Coro
+from .workflow import Workflow
 
 __all__ = ["WorkflowDeclarations"]
 
@@ -30,12 +27,12 @@ class WorkflowDeclarations(Declarations):
     @property
     def workflows(self) -> Mapping[str, Workflow[..., Any]]:
         """The workflows, by name."""
-        return self.declared(workflows.Workflow)
+        return self.declared(Workflow)
 
     @property
     def signals(self) -> Mapping[str, Signal[Any]]:
         """The signals to workflows, by name."""
-        return self.declared(workflows.Signal)
+        return self.declared(Signal)
 
     @overload
     def workflow(self, function: Callable[P, Coro[R]], /) -> Workflow[P, R]: ...
@@ -82,7 +79,7 @@ class WorkflowDeclarations(Declarations):
 
         def declare(function: Any) -> Workflow[..., Any]:
             called = name or getattr(function, "__name__", "")
-            workflow = workflows.Workflow(
+            workflow = Workflow(
                 called, function, version, patches, encrypt=encrypt, per_tenant=per_tenant, queue=queue
             )
             if any(each.base == called and each.per_tenant != per_tenant for each in self.workflows.values()):
@@ -96,11 +93,11 @@ class WorkflowDeclarations(Declarations):
 
     def signal(self, name: str, tp: type[R]) -> Signal[R]:
         """Declare a signal: a message of type `tp` that other code can send to a run."""
-        return self.declare("signal", workflows.Signal(name, tp))
+        return self.declare("signal", Signal(name, tp))
 
     def query(self, name: str, tp: type[R]) -> Query[R]:
         """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""
-        return self.declare("query", workflows.Query(name, tp))
+        return self.declare("query", Query(name, tp))
 
     def queue(
         self, name: str, *, concurrency: int = 1000, per_key: int | None = None, per_s: float | None = None
@@ -110,4 +107,4 @@ class WorkflowDeclarations(Declarations):
         At most `concurrency` runs are active at a time, and at most `per_key` of them share a key. At most
         `per_s` start per second (`1 / 60` is one per minute), in bursts of up to `per_s`.
         """
-        return self.declare("queue", workflows.Queue(name, concurrency, per_key, per_s))
+        return self.declare("queue", Queue(name, concurrency, per_key, per_s))

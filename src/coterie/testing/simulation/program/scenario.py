@@ -9,7 +9,6 @@ The hosts are `engine`, `node-1`, `node-2`, ..., one for each client of a worklo
 from __future__ import annotations
 
 import asyncio
-import importlib
 import socket
 from collections import Counter
 from collections.abc import AsyncGenerator
@@ -19,7 +18,6 @@ from typing import Any
 
 from ....app import App
 from ....engines.memory.watches import MemoryWatch
-from ....node.blocks import blocks_of
 from ....ports.store import Batch
 from ..faults import swarm
 from ..members import Members
@@ -148,9 +146,6 @@ class _Changes(MemoryWatch):
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = find_app(trial.app)
-    for module in ("topics.api", "detection.health", "runtime.logs"):  # Or each universe would import them.
-        importlib.import_module(f"coterie.{module}")
-    list(blocks_of(app))  # This imports them, too.
 
     async def universe(world: World) -> dict[str, Any]:
         stage = Stage(world, trial, app)
