@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Protocol
 
-from coterie.detection import DetectionConfig, Detector, Known
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import TcpWire
+from coterie.kernel.detection import DetectionConfig, Detector, Known
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Channel, Handlers, Request
 
 __all__ = ["Crowd", "OurCrowd", "PeerCrowd", "have_peer"]

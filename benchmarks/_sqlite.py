@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.engines.sqlite.engine import SqliteEngine, open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["GET", "KEYS", "SWAP", "UPSERT", "VALUE", "RawWriter", "connect_raw", "open_sqlite"]
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coterie.engines.system import SystemEntropy
+from coterie.ports.system import SystemEntropy
 
 from ._workflow_node import STEPS, nothing
 

@@ -21,11 +21,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coterie.context import CURRENT, Call
-from coterie.coordination import Coordination, Lock
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.state.coordination import Coordination, Lock
 from coterie.testing import lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns

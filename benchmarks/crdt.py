@@ -17,7 +17,7 @@ import loro
 import msgspec
 import pycrdt
 
-from coterie import crdt
+from coterie.state import crdt
 
 from ._harness import Row, Sample, compare, main, take_turns
 

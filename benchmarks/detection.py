@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 
-from coterie.detection import DetectionConfig, Gossip, Known, Send, State
-from coterie.detection.messages import decode, encode
+from coterie.kernel.detection import DetectionConfig, Gossip, Known, Send, State
+from coterie.kernel.detection.messages import decode, encode
 
 from ._detection_peers import Crowd, OurCrowd, PeerCrowd, have_peer
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns

@@ -21,11 +21,11 @@ from functools import partial
 from msgspec.msgpack import encode
 
 from coterie import App, Counter, Record, Register
-from coterie.crdt import EMPTY, Entries
 from coterie.edge import Edge, protocol
 from coterie.edge.websocket import dial
 from coterie.node import Node, NodeConfig
-from coterie.replication.uploads import Patch
+from coterie.state.crdt import EMPTY, Entries
+from coterie.state.merged.uploads import Patch
 from coterie.testing import Cluster
 
 from ._harness import Goal, Row, Sample, compare, main

@@ -17,11 +17,11 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
 from coterie.ports import Engine
 from coterie.ports.log import Record
 from coterie.ports.store import Check, Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
 from ._engine_peers import Etcd, Nats, Peer, Postgres, Redis

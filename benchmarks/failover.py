@@ -18,10 +18,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
 from ._failover_peers import ENGINES, RAW_STREAM, errors_of, nats_step_down, raw_writer

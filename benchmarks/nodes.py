@@ -24,9 +24,9 @@ from typing import Any
 
 import psutil  # type: ignore[import-untyped]
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
 from coterie.ports.store import Check, Commit, Put, Store, version_of
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker

@@ -17,7 +17,7 @@ from functools import partial
 import msgspec
 
 from coterie import App, Principal, Role, allow
-from coterie.context import Call, Metadata
+from coterie.ports.context import Call, Metadata
 from coterie.security.permissions import Permissions
 
 from ._harness import Goal, Row, Sample, compare, main, take_turns

@@ -31,7 +31,7 @@ from typing import Any
 import psutil  # type: ignore[import-untyped]
 
 from coterie import Policy
-from coterie.resilience import Guard, PolicyEvent, Rate
+from coterie.calls.resilience import Guard, PolicyEvent, Rate
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from ._rpc_peers import ORDER, RECEIPT, Shop, app

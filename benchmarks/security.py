@@ -21,8 +21,8 @@ from tempfile import TemporaryDirectory
 
 import psutil  # type: ignore[import-untyped]
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire, WireConfig
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Handlers, Request
 from coterie.security.pki.credentials import KeyCredentials
 

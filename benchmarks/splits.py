@@ -17,10 +17,10 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from coterie import App, StrongMap, Transaction
-from coterie.admin.splits import drain_database, find_split, rebalance_split
+from coterie.gateway.admin.splits import drain_database, find_split, rebalance_split
+from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
-from coterie.runtime import Runtime
-from coterie.state.splits.block import SplitBlock
+from coterie.state.strong.splits.block import SplitBlock
 from coterie.testing import lab
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main

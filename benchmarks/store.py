@@ -19,11 +19,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coterie.context import CURRENT, Call
 from coterie.engines.sqlite.engine import SqliteEngine
-from coterie.engines.system import SystemEntropy
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Check, Commit, Put
-from coterie.state import MapBinding, StrongMap
+from coterie.ports.system import SystemEntropy
+from coterie.state.strong import MapBinding, StrongMap
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
 from ._sqlite import GET, KEYS, SWAP, UPSERT, VALUE, RawWriter, connect_raw, open_sqlite

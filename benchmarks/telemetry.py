@@ -30,11 +30,11 @@ from opentelemetry.trace import SpanKind
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from coterie import App
-from coterie.engines.system import SystemClock
+from coterie.kernel import NodeConfig
+from coterie.kernel.telemetry.tracing import Tracer
 from coterie.node import Node, connect
 from coterie.node.tracing import TracingBlock
-from coterie.runtime import NodeConfig
-from coterie.telemetry.tracing import Tracer
+from coterie.ports.system import SystemClock
 
 from ._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 

@@ -24,9 +24,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster, lab
 
 from . import _workflow_node as program

@@ -19,10 +19,10 @@ from typing import TypeGuard
 
 from coterie import errors
 from coterie.engines import all_engines, load
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import TcpWire
+from coterie.kernel.settings.config import OPTIONS, NodeConfig
 from coterie.ports import LogGuarantees, StoreGuarantees, WireGuarantees
-from coterie.runtime.config import OPTIONS, NodeConfig
+from coterie.ports.system import SystemEntropy
 
 __all__ = ["out_of_date"]
 

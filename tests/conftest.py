@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from coterie.telemetry import logs
+from coterie.kernel.telemetry import logs
 
 pytest_plugins = ("slow_tests",)
 

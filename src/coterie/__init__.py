@@ -13,23 +13,8 @@
 Run it with `coterie run shop:app`.
 """
 
-from .actors import Actor, reentrant
-from .app.app import App
-from .codec import EncryptionKeys
-from .context import Principal
-from .coordination import JobPolicy, Lease, Tick
-from .crdt import (
-    AddWinsSet,
-    Counter,
-    Flag,
-    Mergeable,
-    MultiValue,
-    Record,
-    Register,
-    RemoveWinsSet,
-    Sequence,
-    Text,
-)
+from .calls.resilience import Hedge, Policy, Retry, deadline, idempotency_key
+from .calls.services import Replicated, idempotent, limit, policy, priority, quorum
 from .errors import (
     AlreadyExists,
     CallCycle,
@@ -53,21 +38,36 @@ from .errors import (
     SplitApart,
     Unavailable,
 )
+from .events import Event, Sliding, Topic, Tumbling
+from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
+from .kernel.secrets import Secret
+from .kernel.sessions.session import Session
+from .kernel.tenancy import Quota, as_tenant
+from .node.app import App
 from .ports import SqlConnection
-from .replication.maps import MergedMap
-from .resilience import Hedge, Policy, Retry, deadline, idempotency_key
-from .runtime.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
-from .runtime.secrets import Secret
-from .runtime.sessions import Session
-from .runtime.tenancy import Quota, as_tenant
-from .services import Replicated, idempotent, limit, policy, priority, quorum
-from .state import Database, Item, MapChange, Split, StrongMap, Transaction
-from .state.caches import MapCache
-from .state.counters import StrongCounter
-from .state.indexes import Index
-from .topics import Event, Sliding, Topic, Tumbling
+from .ports.codec import EncryptionKeys
+from .ports.context import Principal
+from .state.coordination import JobPolicy, Lease, Tick
+from .state.crdt import (
+    AddWinsSet,
+    Counter,
+    Flag,
+    Mergeable,
+    MultiValue,
+    Record,
+    Register,
+    RemoveWinsSet,
+    Sequence,
+    Text,
+)
+from .state.merged.maps import MergedMap
+from .state.strong import Database, Item, MapChange, Split, StrongMap, Transaction
+from .state.strong.caches import MapCache
+from .state.strong.counters import StrongCounter
+from .state.strong.indexes import Index
 from .version import __version__ as __version__
-from .workflows import (
+from .work.actors import Actor, reentrant
+from .work.workflows import (
     Handle,
     Query,
     Signal,

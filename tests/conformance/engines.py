@@ -18,12 +18,12 @@ from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.wire import NatsWire
 from coterie.engines.nats.wire_messages import VERSION, Close, Hello, decode, encode
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire
 from coterie.node import NodeConfig
 from coterie.node.engines import open_credentials, open_engine, open_wire
 from coterie.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie.ports.store import Commit
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.conformance import LogFixture, StoreFixture, WireFixture, log_fixture, store_fixture
 from coterie.testing.lab.registry import SERVERS
 

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from coterie.engines.memory.log import MemoryLog
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock
 from coterie.ports import Durability, Log, LogGuarantees, Scope, Store, StoreGuarantees
+from coterie.ports.system import SystemClock
 
 
 @dataclass

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from coterie.background import Background
 from coterie.errors import Unavailable
+from coterie.ports.background import Background
 from coterie.ports.store import Commit, Put, Store, Watch
 
 from .engines import STORES

@@ -8,9 +8,9 @@ from contextlib import suppress
 
 import pytest
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 from .engines import server_url
 from .servers import shared

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
 

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.usage import queues_of
 
 from .engines import server_url

@@ -1,4 +1,4 @@
-"""Writes the TypeScript types of `coterie.admin`, against which `make check` checks the console's scripts."""
+"""Writes the TypeScript types of `coterie.gateway.admin`, against which `make check` checks the console's scripts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from coterie.admin.registry import Preview, endpoints
+from coterie.gateway.admin.registry import Preview, endpoints
 
 OUTPUT = Path(__file__).parents[2] / "build" / "console" / "api.d.ts"
 

@@ -14,12 +14,12 @@ import pytest
 
 from coterie import App
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire
 from coterie.errors import AlreadyExists, Unavailable
-from coterie.membership import Membership, MembershipBlock, block
+from coterie.kernel import Ports
+from coterie.kernel.membership import Membership, MembershipBlock, block
 from coterie.node import Node, NodeConfig, connect
-from coterie.runtime import Ports
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import TcpWire
 from coterie.errors import Outcome, Unavailable
 from coterie.ports import Log, Store, Wire
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemEntropy
 from coterie.testing.conformance import LogSuite, StoreSuite, WireSuite, run_check
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.standin import StandIn, StandInClient, Weakness

@@ -9,14 +9,14 @@ from contextlib import suppress
 import pytest
 
 from coterie import App, CoterieError, step
-from coterie.context import CURRENT, trace_ids
+from coterie.events import topic
+from coterie.kernel import NodeConfig
 from coterie.node import Node
-from coterie.runtime import NodeConfig
+from coterie.ports.context import CURRENT, trace_ids
 from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import WIRE_PORT, open_ports
 from coterie.testing.simulation.standin import StandIn
-from coterie.topics import topic
-from coterie.workflows import runs
+from coterie.work.workflows import runs
 
 pytestmark = pytest.mark.slow("src/coterie/telemetry", "src/coterie/topics", "src/coterie/workflows")
 

@@ -21,8 +21,8 @@ from typing import Any
 
 import pytest
 
-from coterie.engines.system import SystemClock
 from coterie.errors import InvalidArgument
+from coterie.ports.system import SystemClock
 from coterie.testing.simulation import ProcessFailed, Refused, World, run
 
 BEGINNING = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from coterie.background import Background, backoff_s, cancel_and_wait, wait_at_most
 from coterie.errors import Unavailable
+from coterie.ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
 
 
 @pytest.fixture

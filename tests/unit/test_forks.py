@@ -9,9 +9,9 @@ import socket
 
 import pytest
 
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import TcpWire
-from coterie.forks import keep_from_children, return_to_children
+from coterie.ports.forks import keep_from_children, return_to_children
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Handlers, Request
 
 

@@ -8,10 +8,18 @@ from typing import Any
 
 import click
 
-from ..actors.facts import ActiveActor
-from ..admin.actors import Actors, ReminderSummary, activations, actor, actors, cancel_reminder, reminders
-from ..admin.text import span
-from ..runtime import Runtime
+from ..gateway.admin.actors import (
+    Actors,
+    ReminderSummary,
+    activations,
+    actor,
+    actors,
+    cancel_reminder,
+    reminders,
+)
+from ..gateway.admin.text import span
+from ..kernel import Runtime
+from ..work.actors.facts import ActiveActor
 from .options import Command, ListGroup, as_json, engine_options, epilog, load, target, tenant, with_runtime
 from .output import echo, print_json, print_table
 

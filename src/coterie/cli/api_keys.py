@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from ..app import App
-from ..context import Principal
 from ..errors import InvalidArgument
-from ..runtime import checked_name
+from ..kernel import checked_name
+from ..node import App
+from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
 from ..security.permissions import Permissions
 from .options import Command, ListGroup, as_json, engine_options, epilog, load, target, with_runtime

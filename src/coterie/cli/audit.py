@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from ..errors import InvalidArgument
-from ..runtime import Runtime
+from ..kernel import Runtime
 from ..security.audit import AuditEvent, AuditLog, Checkpoint
 from .options import Command, ListGroup, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, moment, print_json, print_table

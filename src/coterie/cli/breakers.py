@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from ..admin.services import breakers
+from ..gateway.admin.services import breakers
 from .options import Command, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, print_json, print_table
 

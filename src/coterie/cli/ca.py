@@ -19,11 +19,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from ..app import App
-from ..engines.system import SystemEntropy
 from ..errors import AlreadyExists, Conflict, InvalidArgument
-from ..membership import MembershipBlock
-from ..node import NodeConfig
+from ..kernel.membership import MembershipBlock
+from ..node import App, NodeConfig
+from ..ports.system import SystemEntropy
 from ..security.pki.credentials import CHAIN_FILE, DEFAULT_CLUSTER, node_identity, utc
 from .options import (
     Command,

@@ -6,11 +6,10 @@ from typing import Any
 
 import click
 
-from ..admin.services import find_method, methods_of, replies, signature_of
-from ..app import App
+from ..calls.services import MethodSpec
 from ..errors import Outcome, Unavailable
-from ..node import NodeConfig
-from ..services import MethodSpec
+from ..gateway.admin.services import find_method, methods_of, replies, signature_of
+from ..node import App, NodeConfig
 from .options import (
     Command,
     as_json,

@@ -6,12 +6,12 @@ import sys
 
 import click
 
-from ..app import App
-from ..context import Principal
 from ..errors import InvalidArgument, most_similar
-from ..replication.maps import MergedMap
-from ..runtime.rules import Action
+from ..kernel.rules import Action
+from ..node import App
+from ..ports.context import Principal
 from ..security.permissions import Permissions
+from ..state.merged.maps import MergedMap
 from .api_keys import checked_roles, roles_option
 from .options import Command, as_json, epilog, load, target
 from .output import echo, print_json, print_table

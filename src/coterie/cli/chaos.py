@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from ..admin import chaos
-from ..admin.chaos import Fault, FaultRequest
+from ..gateway.admin import chaos
+from ..gateway.admin.chaos import Fault, FaultRequest
 from .options import (
     Command,
     ListGroup,

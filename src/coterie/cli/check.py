@@ -14,9 +14,9 @@ from pathlib import Path
 import click
 import msgspec
 
-from ..app import App
-from ..app.compatibility import Change, Verdict, compare
 from ..errors import InvalidArgument
+from ..node import App
+from ..node.compatibility import Change, Verdict, compare
 from .options import Command, as_json, epilog, load, target
 from .output import echo, print_json, print_table
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import click
 
-from ..admin.config import configs, masked, rollback_config, set_config
-from ..app import App
 from ..errors import most_similar
-from ..runtime.config import CONFIG_FILE, OPTIONS, SOURCES
-from ..runtime.secrets import Secret
+from ..gateway.admin.config import configs, masked, rollback_config, set_config
+from ..kernel.secrets import Secret
+from ..kernel.settings.config import CONFIG_FILE, OPTIONS, SOURCES
+from ..node import App
 from .options import (
     SOURCE_VARIABLE,
     Command,

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from ..admin.text import counted
 from ..errors import InvalidArgument
+from ..gateway.admin.text import counted
 from ..node import NodeConfig
 from ..node.data import Difference, EngineData, Source, compare, export_data, import_data, open_data
 from ..node.data_file import DataFile

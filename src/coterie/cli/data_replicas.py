@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ..admin.text import listed
-from ..app import App
-from ..engines.system import SystemEntropy
 from ..errors import AlreadyExists, InvalidConfiguration, NotFound
-from ..node import NodeConfig
+from ..gateway.admin.text import listed
+from ..node import App, NodeConfig
 from ..node.data_file import DataFile
-from ..replication.backup import Backup, install, new_backup, replicas_in, roster_in
-from ..replication.directories import IMPORTED, replicas_directory
-from ..replication.maps import MergedMap
-from ..replication.roster import ReplicaState, digest_of
+from ..ports.system import SystemEntropy
+from ..state.merged.backup import Backup, install, new_backup, replicas_in, roster_in
+from ..state.merged.directories import IMPORTED, replicas_directory
+from ..state.merged.maps import MergedMap
+from ..state.merged.roster import ReplicaState, digest_of
 
 __all__ = ["compare_replicas", "importing_replica", "local_replicas"]
 

@@ -11,8 +11,8 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.text import counted
-from ..admin.topics import Letter, dead_letters, drop_dead_letters, replay_dead_letters
+from ..gateway.admin.text import counted
+from ..gateway.admin.topics import Letter, dead_letters, drop_dead_letters, replay_dead_letters
 from .options import Command, F, Group, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, json_line, moment, print_json, print_table, visible
 from .topic_options import topic_name

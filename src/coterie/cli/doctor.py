@@ -12,12 +12,12 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.checks import CHECKS
-from ..admin.cluster import TIMEOUT_S
-from ..admin.diagnosis import Finding, finding
-from ..admin.doctor import Diagnosis, doctor
 from ..errors import DeadlineExceeded, Unavailable
-from ..runtime import Runtime
+from ..gateway.admin.checks import CHECKS
+from ..gateway.admin.cluster import TIMEOUT_S
+from ..gateway.admin.diagnosis import Finding, finding
+from ..gateway.admin.doctor import Diagnosis, doctor
+from ..kernel import Runtime
 from .options import Command, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, print_json, visible
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from ..admin.edges import edges
-from ..admin.text import span
 from ..edge.registry import EdgeRecord
+from ..gateway.admin.edges import edges
+from ..gateway.admin.text import span
 from .options import Command, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, moment, print_json, print_table
 

@@ -9,11 +9,11 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.cluster import members_of
-from ..admin.logs import Errors, errors
 from ..errors import NotFound
-from ..runtime import Runtime
-from ..telemetry.logs import ErrorGroup
+from ..gateway.admin.cluster import members_of
+from ..gateway.admin.logs import Errors, errors
+from ..kernel import Runtime
+from ..kernel.telemetry.logs import ErrorGroup
 from .options import Command, as_json, engine_options, epilog, load, no_node, seconds, target, with_runtime
 from .output import echo, moment, print_json, print_table, span, visible
 

@@ -17,11 +17,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from ..admin.chaos import Fault, FaultRequest, address_file
-from ..background import wait_at_most
 from ..errors import InvalidArgument, InvalidConfiguration
+from ..gateway.admin.chaos import Fault, FaultRequest, address_file
+from ..kernel.settings.addresses import is_loopback
 from ..node import NodeConfig
-from ..runtime.addresses import is_loopback
+from ..ports.background import wait_at_most
 from ..testing.lab.network import CLIENT, Conditions, reserve_port
 from ..testing.lab.process_tree import owner_of
 from ..testing.lab.proxy import Link, Proxy

@@ -8,12 +8,11 @@ from typing import Any
 import click
 import msgspec
 
-from ..app import App
-from ..context import current
 from ..errors import NotFound
-from ..node import NodeConfig
-from ..runtime import GlobalTransactions
-from ..state.two_phase import Coordinator, GlobalTransaction
+from ..kernel import GlobalTransactions
+from ..node import App, NodeConfig
+from ..ports.context import current
+from ..state.strong.two_phase import Coordinator, GlobalTransaction
 from .options import Command, ListGroup, as_json, connected, engine_options, epilog, load, run_async, target
 from .output import echo, moment, print_json, print_table
 

@@ -9,9 +9,9 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.jobs import JobSummary, TickSummary, find_job, jobs, pause_job, resume_job, run_job
-from ..coordination import RunStatus
-from ..runtime import Runtime
+from ..gateway.admin.jobs import JobSummary, TickSummary, find_job, jobs, pause_job, resume_job, run_job
+from ..kernel import Runtime
+from ..state.coordination import RunStatus
 from .options import (
     Command,
     ListGroup,

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from ..admin.locks import Locks, locks, release_lock
-from ..coordination.inspect_locks import KINDS
 from ..errors import InvalidArgument
+from ..gateway.admin.locks import Locks, locks, release_lock
+from ..state.coordination.inspection import KINDS
 from .options import (
     Command,
     ListGroup,

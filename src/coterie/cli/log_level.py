@@ -7,10 +7,10 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.cluster import members_of
-from ..admin.logs import Levels, log_levels, set_log_level
 from ..errors import InvalidArgument
-from ..runtime import Runtime
+from ..gateway.admin.cluster import members_of
+from ..gateway.admin.logs import Levels, log_levels, set_log_level
+from ..kernel import Runtime
 from .options import Command, as_json, engine_options, epilog, load, no_node, seconds, target, with_runtime
 from .output import moment, print_json, print_table
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from ..context import Principal
-from ..membership import MembershipBlock
-from ..runtime import Runtime
+from ..kernel import Runtime
+from ..kernel.membership import MembershipBlock
+from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
 from ..security.permissions import VIEWER
 from .api_keys import checked_roles, roles_option

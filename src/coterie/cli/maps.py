@@ -11,15 +11,15 @@ from typing import Any
 
 import click
 
-from ..admin.indexes import drop_index, duplicates, indexes, reindex
-from ..admin.maps import delete_entry, find_any_map, maps, put_entry
-from ..admin.values import json_of
-from ..codec import codec_for
 from ..errors import NotFound
-from ..replication.maps import MergedMap
-from ..runtime import Runtime
-from ..state.counters import StrongCounter
-from ..state.maps import Item
+from ..gateway.admin.indexes import drop_index, duplicates, indexes, reindex
+from ..gateway.admin.maps import delete_entry, find_any_map, maps, put_entry
+from ..gateway.admin.values import json_of
+from ..kernel import Runtime
+from ..ports.codec import codec_for
+from ..state.merged.maps import MergedMap
+from ..state.strong.counters import StrongCounter
+from ..state.strong.maps import Item
 from .options import (
     Command,
     Group,

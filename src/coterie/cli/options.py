@@ -13,14 +13,13 @@ from typing import Any, TypeVar
 
 import click
 
-from ..app import App, load_app
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
-from ..node import Connection, NodeConfig, connect
+from ..kernel import Runtime
+from ..kernel.settings.config import Setting, resolve
+from ..kernel.settings.store_urls import main_url
+from ..kernel.tenancy import as_tenant
+from ..node import App, Connection, NodeConfig, connect, load_app
 from ..ports import Store, mask_url
-from ..runtime import Runtime
-from ..runtime.config import Setting, resolve
-from ..runtime.store_urls import main_url
-from ..runtime.tenancy import as_tenant
 from .output import echo
 from .program import program_error
 
@@ -354,7 +353,7 @@ async def audit_command(store: Store, app: str, *, create: bool = False) -> None
     context = click.get_current_context(silent=True)
     if context is None or context.command.name in _UNAUDITED:
         return
-    from ..engines.system import SystemClock, SystemEntropy
+    from ..ports.system import SystemClock, SystemEntropy
     from ..security.audit import START, AuditChain
 
     log = AuditChain(store, app, clock=SystemClock(), entropy=SystemEntropy())

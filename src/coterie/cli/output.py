@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from ..admin.text import moment, span
 from ..errors import CoterieError, InvalidArgument, RemoteError
+from ..gateway.admin.text import moment, span
 from .program import ProgramError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from ..app import App
+    from ..node import App
 
 __all__ = [
     "Declared",

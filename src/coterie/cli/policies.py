@@ -7,9 +7,9 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.services import Applied, policies_of, policy_text
-from ..resilience import AdaptiveLimitConfig
-from ..services import Sourced
+from ..calls.resilience import AdaptiveLimitConfig
+from ..calls.services import Sourced
+from ..gateway.admin.services import Applied, policies_of, policy_text
 from .options import Command, as_json, epilog, load, target
 from .output import print_json, print_table
 

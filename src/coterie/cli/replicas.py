@@ -13,9 +13,10 @@ import click
 import msgspec
 from rich.filesize import decimal
 
-from ..admin.edges import edges
-from ..admin.registry import find
-from ..admin.replicas import (
+from ..errors import Conflict, Outcome, Unavailable
+from ..gateway.admin.edges import edges
+from ..gateway.admin.registry import find
+from ..gateway.admin.replicas import (
     ComparedKey,
     Comparison,
     MapHealth,
@@ -26,16 +27,14 @@ from ..admin.replicas import (
     replication,
     survey,
 )
-from ..admin.text import counted, listed, span
-from ..app import App
-from ..errors import Conflict, Outcome, Unavailable
-from ..node import NodeConfig, connect
+from ..gateway.admin.text import counted, listed, span
+from ..kernel import Runtime
+from ..node import App, NodeConfig, connect
 from ..node.data_file import check_new, write_replica
-from ..replication.backup import new_backup, replicas_in, roster_in
-from ..replication.block import ReplicationBlock
-from ..replication.directories import replicas_directory
-from ..replication.maps import MergedMap
-from ..runtime import Runtime
+from ..state.merged.backup import new_backup, replicas_in, roster_in
+from ..state.merged.block import ReplicationBlock
+from ..state.merged.directories import replicas_directory
+from ..state.merged.maps import MergedMap
 from .edges import show_edges
 from .maps import command as entries
 from .options import (

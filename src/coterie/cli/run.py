@@ -14,10 +14,9 @@ from typing import Any
 
 import click
 
-from ..app import App
 from ..errors import InvalidConfiguration
-from ..node import Node, NodeConfig, Ports
-from ..telemetry.log_output import configure
+from ..kernel.telemetry.log_output import configure
+from ..node import App, Node, NodeConfig, Ports
 from .options import Command, as_json, epilog, load, node_options, note_exposed, place_of, run_async, target
 from .output import echo, forget_reader, json_line
 

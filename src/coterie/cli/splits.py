@@ -9,11 +9,11 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.splits import SplitSummary, drain_database, find_split, rebalance_split, splits
-from ..background import cancel_and_wait
 from ..errors import Unavailable
-from ..runtime import Runtime
-from ..state.splits.block import SplitBlock
+from ..gateway.admin.splits import SplitSummary, drain_database, find_split, rebalance_split, splits
+from ..kernel import Runtime
+from ..ports.background import cancel_and_wait
+from ..state.strong.splits.block import SplitBlock
 from .options import Command, ListGroup, as_json, engine_options, epilog, load, target, with_runtime
 from .output import echo, print_json, print_table
 

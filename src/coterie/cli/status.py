@@ -9,8 +9,7 @@ from typing import Any
 import click
 import msgspec
 
-from ..app import App
-from ..node import NodeConfig, NodeStatus
+from ..node import App, NodeConfig, NodeStatus
 from .options import Command, as_json, connected, engine_options, epilog, load, no_node, run_async, target
 from .output import echo, print_json, print_table
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 import click
 import msgspec
 
-from ..admin.cluster import members_of
-from ..admin.metrics import History, Red, Top, history, top
 from ..errors import InvalidArgument
-from ..runtime import Runtime
-from ..telemetry.history import FRAME_S, KEPT_S, MAX_WINDOW_S
+from ..gateway.admin.cluster import members_of
+from ..gateway.admin.metrics import History, Red, Top, history, top
+from ..kernel import Runtime
+from ..kernel.telemetry.history import FRAME_S, KEPT_S, MAX_WINDOW_S
 from .options import Command, as_json, engine_options, epilog, load, no_node, target, with_runtime
 from .output import echo, moment, print_json, print_table, prints_unicode, span, visible
 

@@ -9,17 +9,17 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.registry import find
-from ..admin.text import counted
-from ..admin.topics import MAX_COUNTED, TopicSummary, topics
-from ..admin.values import json_of
 from ..errors import InvalidArgument
-from ..runtime import Runtime
-from ..topics import Event, Topic
-from ..topics.facts import GroupFacts, PartitionFacts
-from ..topics.positions import parse_start
-from ..topics.reading import Gap
-from ..topics.rewinding import Rewind, plan_rewind, rewind
+from ..events import Event, Topic
+from ..events.facts import GroupFacts, PartitionFacts
+from ..events.positions import parse_start
+from ..events.reading import Gap
+from ..events.rewinding import Rewind, plan_rewind, rewind
+from ..gateway.admin.registry import find
+from ..gateway.admin.text import counted
+from ..gateway.admin.topics import MAX_COUNTED, TopicSummary, topics
+from ..gateway.admin.values import json_of
+from ..kernel import Runtime
 from . import dead_letters
 from .options import (
     Command,

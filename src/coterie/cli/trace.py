@@ -9,10 +9,10 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.cluster import members_of
-from ..admin.traces import Row, Trace, Traces, trace, traces
-from ..runtime import Runtime
-from ..telemetry.spans import SpanData
+from ..gateway.admin.cluster import members_of
+from ..gateway.admin.traces import Row, Trace, Traces, trace, traces
+from ..kernel import Runtime
+from ..kernel.telemetry.spans import SpanData
 from .options import Command, as_json, engine_options, epilog, load, no_node, target, with_runtime
 from .output import echo, moment, print_json, print_table, prints_unicode, span, visible
 

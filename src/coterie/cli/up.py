@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..app import App
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
-from ..node import NodeConfig, check_guarantees, open_engine
+from ..kernel.settings.addresses import is_loopback, parse_advertise
+from ..kernel.settings.config import OPTIONS
+from ..node import App, NodeConfig, check_guarantees, open_engine
 from ..ports import Scope, mask_url
-from ..runtime.addresses import is_loopback, parse_advertise
-from ..runtime.config import OPTIONS
 from .board import Board
 from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
 from .output import on_terminal
@@ -255,7 +254,7 @@ class Up:
 
 async def _check_engine(app: App, url: str, nodes: int) -> None:
     """Open the engine once, so that what is wrong with it is said once and not by every node."""
-    from ..engines.system import SystemClock, SystemEntropy
+    from ..ports.system import SystemClock, SystemEntropy
 
     engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     try:

@@ -9,8 +9,9 @@ from typing import Any
 
 import click
 
-from ..admin.text import counted
-from ..admin.workflow_changes import (
+from ..errors import InvalidArgument
+from ..gateway.admin.text import counted
+from ..gateway.admin.workflow_changes import (
     CANCEL,
     RESUME,
     RETRY,
@@ -22,10 +23,8 @@ from ..admin.workflow_changes import (
     selection,
     signalling,
 )
-from ..app import App
-from ..errors import InvalidArgument
-from ..node import NodeConfig
-from ..workflows.history import Filter, find_runs
+from ..node import App, NodeConfig
+from ..work.workflows.history import Filter, find_runs
 from .options import Command, as_json, engine_options, epilog, load, read_json, target
 from .output import echo, print_json, visible
 from .workflow_options import filter_options, with_runs

@@ -7,11 +7,10 @@ from typing import Any, TypeVar
 
 import click
 
-from ..admin.workflows import runs_of
-from ..app import App
-from ..node import NodeConfig
-from ..workflows import Runs, Status
-from ..workflows.history import Filter
+from ..gateway.admin.workflows import runs_of
+from ..node import App, NodeConfig
+from ..work.workflows import Runs, Status
+from ..work.workflows.history import Filter
 from .options import with_runtime
 
 __all__ = ["filter_of", "filter_options", "with_runs"]

@@ -10,8 +10,8 @@ import click
 
 from ..errors import InvalidArgument
 from ..testing.replays import RecordedRuns, read_runs, record_run, replay_run
-from ..workflows import Runs, Status
-from ..workflows.history import find_runs
+from ..work.workflows import Runs, Status
+from ..work.workflows.history import find_runs
 from .options import Command, as_json, engine_options, epilog, load, target
 from .output import echo, print_json, print_line, visible
 from .workflow_options import filter_of, filter_options, with_runs

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from ..admin.timeline import Step
+from ..gateway.admin.timeline import Step
 from .output import moment, prints_unicode, span, visible
 
 __all__ = ["lines"]

@@ -10,7 +10,7 @@ from typing import Any
 import click
 import msgspec
 
-from ..admin.workflows import (
+from ..gateway.admin.workflows import (
     RunDetail,
     RunList,
     RunSummary,
@@ -20,8 +20,8 @@ from ..admin.workflows import (
     runs_of,
     show_run,
 )
-from ..runtime import Runtime
-from ..workflows import Status
+from ..kernel import Runtime
+from ..work.workflows import Status
 from .options import (
     Command,
     ListGroup,

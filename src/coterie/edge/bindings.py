@@ -7,8 +7,6 @@ import itertools
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from typing import Any, NoReturn, Self, TypeVar
 
-from ..context import Metadata
-from ..crdt import Delta, Dot, Entries, unpack
 from ..errors import (
     CoterieError,
     DeadlineExceeded,
@@ -18,14 +16,16 @@ from ..errors import (
     Unavailable,
     Unsupported,
 )
-from ..membership import Endpoint
+from ..kernel import Operations, Runtime
+from ..kernel.membership import Endpoint
+from ..ports.context import Metadata
 from ..ports.store import Commit, Entry, Page, StoreGuarantees, validate_commit, validate_key
 from ..ports.wire import Failure
-from ..replication.access import quorum_s
-from ..replication.local import Row, State
-from ..replication.log import Mutator, ReplicaLog
-from ..replication.maps import MergedMap
-from ..runtime import Operations, Runtime
+from ..state.crdt import Delta, Dot, Entries, unpack
+from ..state.merged.access import quorum_s
+from ..state.merged.local import Row, State
+from ..state.merged.log import Mutator, ReplicaLog
+from ..state.merged.maps import MergedMap
 from .client import Edge
 from .disk import Disk, check_syncable
 from .protocol import (

@@ -9,22 +9,22 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from ..background import Background
-from ..context import current
-from ..coordination.block import coordination_of
-from ..coordination.coordination import Coordination
-from ..coordination.schedule import Job, JobRunner, Tick
+from ..calls.services import ServiceBlock, ServiceSpec
+from ..calls.services.contracts import Provider
 from ..errors import InvalidConfiguration, Unsupported
-from ..replication.maps import MergedMap
-from ..runtime import Block, Runtime
-from ..runtime.declarations import Startable
-from ..services import ServiceBlock, ServiceSpec
-from ..services.contracts import Provider
-from ..state import StrongMap
-from ..state.catalog import Catalog
-from ..state.maps import MapBinding
-from ..state.transactions import Transactional
-from ..telemetry import Family, gauge
+from ..kernel import Block, Runtime
+from ..kernel.declarations import Startable
+from ..kernel.telemetry import Family, gauge
+from ..ports.background import Background
+from ..ports.context import current
+from ..state.coordination.block import coordination_of
+from ..state.coordination.coordination import Coordination
+from ..state.merged.maps import MergedMap
+from ..state.strong import StrongMap
+from ..state.strong.catalog import Catalog
+from ..state.strong.maps import MapBinding
+from ..state.strong.transactions import Transactional
+from ..work.schedules.schedule import Job, JobRunner, Tick
 from .bindings import CentreOnly, CentreRoute, CentreStore, EdgeAccess
 from .client import Edge
 from .disk import Disk
@@ -75,7 +75,7 @@ class EdgeBlock(Block):
         bindings[Coordination] = CentreOnly("locks, elections, barriers or sequences")
         bindings[Transactional] = bindings[Catalog] = CentreOnly("transactions, put_many, indexes or ttl_s")
         if "workflows" in app.features:
-            from ..workflows.runs import Runs
+            from ..work.workflows.runs import Runs
 
             bindings[Runs] = CentreOnly("workflows")
         where = "" if self.runtime.node else " from another process"
@@ -87,7 +87,7 @@ class EdgeBlock(Block):
     def _actors(self) -> list[ServiceSpec]:
         if "actors" not in self.runtime.app.features:
             return []
-        from ..actors.spec import ActorSpec
+        from ..work.actors.spec import ActorSpec
 
         return [each.service for each in self.runtime.app.declared(ActorSpec).values()]
 

@@ -9,14 +9,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from ..background import Background
-from ..context import Principal
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from ..replication.block import ReplicationBlock
-from ..replication.maps import MergedMap
-from ..runtime import Block, Runtime
-from ..state import StrongMap
-from ..telemetry import Family
+from ..kernel import Block, Runtime
+from ..kernel.telemetry import Family
+from ..ports.background import Background
+from ..ports.context import Principal
+from ..state.merged.block import ReplicationBlock
+from ..state.merged.maps import MergedMap
+from ..state.strong import StrongMap
 from .disk import check_syncable
 from .feeds import Feeds
 from .protocol import Traffic

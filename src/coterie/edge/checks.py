@@ -9,15 +9,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ..context import current
-from ..crdt import Entries, Kind, paths
 from ..errors import CorruptData, InvalidConfiguration, PermissionDenied, ProtocolError, TooLarge
-from ..replication.maps import MAX_KEY_BYTES, MergedMap
-from ..replication.uploads import Patch, Upload
-from ..runtime.rules import Action
-from ..runtime.tenancy import as_tenant, tenant_of, tenant_prefix
+from ..kernel.rules import Action
+from ..kernel.tenancy import as_tenant, tenant_of, tenant_prefix
+from ..ports.context import current
 from ..security.permissions import Permissions
-from ..state import StrongMap
+from ..state.crdt import Entries, Kind, paths
+from ..state.merged.maps import MAX_KEY_BYTES, MergedMap
+from ..state.merged.uploads import Patch, Upload
+from ..state.strong import StrongMap
 from .protocol import MAX_UPDATE_ENTRIES
 
 __all__ = ["admit", "check_kind", "check_upload", "check_value", "for_tenant", "served", "within_tenant"]

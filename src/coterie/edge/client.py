@@ -12,13 +12,13 @@ from typing import Any
 
 import msgspec
 
-from ..background import Background, backoff_s, cancel_and_wait, wait_at_most
-from ..context import current
-from ..crdt import VersionVector
 from ..errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
-from ..repeats import Repeats
-from ..replication.maps import MergedMap
-from ..runtime import Runtime
+from ..kernel import Runtime
+from ..ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
+from ..ports.context import current
+from ..ports.repeats import Repeats
+from ..state.crdt import VersionVector
+from ..state.merged.maps import MergedMap
 from .connection import Connection
 from .copy import Copy
 from .disk import Disk

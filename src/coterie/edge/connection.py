@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from ..crdt import EMPTY, Entries, paths
+from ..calls.services.registry import ErrorRegistry
 from ..errors import CoterieError, Outcome, ProtocolError, Unavailable
-from ..replication.uploads import Patch
-from ..services.registry import ErrorRegistry
+from ..state.crdt import EMPTY, Entries, paths
+from ..state.merged.uploads import Patch
 from .copy import Copy
 from .protocol import (
     CHANGED,

@@ -18,12 +18,12 @@ from itertools import groupby
 
 import msgspec
 
-from ..codec import record_decoder
-from ..crdt import Entries, VersionVector, unpack
-from ..crdt.counters import missed_resets
-from ..replication.log import ReplicaLog
-from ..replication.storage import Storage
-from ..replication.uploads import Entry, Patch, Upload
+from ..ports.codec import record_decoder
+from ..state.crdt import Entries, VersionVector, unpack
+from ..state.crdt.counters import missed_resets
+from ..state.merged.log import ReplicaLog
+from ..state.merged.storage import Storage
+from ..state.merged.uploads import Entry, Patch, Upload
 from .protocol import BATCH_BYTES, ENTRY_BYTES, MAX_SPANS, Exchange, Horizon
 
 __all__ = ["Copy"]

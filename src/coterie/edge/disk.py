@@ -6,16 +6,16 @@ from typing import Any
 
 import msgspec
 
-from ..codec import record_decoder
-from ..crdt import Kind
-from ..crdt.sequences import Ordered
 from ..errors import InvalidConfiguration, Unsupported
-from ..replication.maps import MergedMap
-from ..replication.skew import CheckedClock
-from ..replication.storage import Storage
-from ..runtime import Declarations, Runtime
-from ..runtime.edges import parse_sync
-from ..state import StrongMap
+from ..kernel import Declarations, Runtime
+from ..kernel.settings.edges import parse_sync
+from ..ports.codec import record_decoder
+from ..state.crdt import Kind
+from ..state.crdt.sequences import Ordered
+from ..state.merged.maps import MergedMap
+from ..state.merged.skew import CheckedClock
+from ..state.merged.storage import Storage
+from ..state.strong import StrongMap
 from .copy import Copy
 from .protocol import FIRST_WRITER, Park
 

@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Iterator
 
 import msgspec
 
-from ..crdt import Entries
 from ..errors import Overloaded, ProtocolError
-from ..replication.log import ReplicaLog
-from ..replication.sync import Synchronizer
-from ..replication.uploads import Patch
+from ..state.crdt import Entries
+from ..state.merged.log import ReplicaLog
+from ..state.merged.sync import Synchronizer
+from ..state.merged.uploads import Patch
 from .protocol import (
     BATCH_BYTES,
     FIRST_WRITER,

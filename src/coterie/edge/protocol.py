@@ -14,11 +14,11 @@ from typing import Annotated, Any, Protocol, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from ..calls.resilience.keys import MAX_KEY
 from ..errors import Outcome, ProtocolError, RemoteError, TooLarge
+from ..kernel.telemetry import Family, counters, gauge
 from ..ports import wire
-from ..replication.uploads import Patch
-from ..resilience.keys import MAX_KEY
-from ..telemetry import Family, counters, gauge
+from ..state.merged.uploads import Patch
 
 __all__ = [
     "BATCH_BYTES",

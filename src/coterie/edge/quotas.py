@@ -9,9 +9,9 @@ from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
 
-from ..crdt import Entries, tree, unpack
-from ..replication.log import ReplicaLog
-from ..replication.uploads import Entry
+from ..state.crdt import Entries, tree, unpack
+from ..state.merged.log import ReplicaLog
+from ..state.merged.uploads import Entry
 from .protocol import FIRST_WRITER
 
 __all__ = ["Throttle", "Usage", "sizes"]

@@ -13,7 +13,7 @@ from hashlib import blake2b
 from itertools import accumulate, pairwise
 from operator import xor
 
-from ..crdt import Entries
+from ..state.crdt import Entries
 from .protocol import Range
 
 __all__ = ["EVERYTHING", "Digests"]

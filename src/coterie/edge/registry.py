@@ -9,13 +9,13 @@ from contextlib import suppress
 
 import msgspec
 
-from ..codec import record_decoder
-from ..context import Principal
 from ..errors import Conflict, PermissionDenied, Unavailable
+from ..kernel import Attempts, Runtime
+from ..kernel.reading import read_all
+from ..ports.codec import record_decoder
+from ..ports.context import Principal
 from ..ports.store import ABSENT, Check, Commit, Put, version_of
-from ..replication.roster import digest_of
-from ..runtime import Attempts, Runtime
-from ..runtime.reading import read_all
+from ..state.merged.roster import digest_of
 
 __all__ = ["EdgeRecord", "Registry"]
 

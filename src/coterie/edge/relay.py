@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..context import Metadata, current
+from ..calls.services import ServiceBlock
 from ..errors import Unsupported
+from ..kernel import Runtime
+from ..ports.context import Metadata, current
 from ..ports.store import Entry, Page
-from ..runtime import Runtime
-from ..services import ServiceBlock
-from ..state import StrongMap
-from ..state.deadlines import deadline_of
+from ..state.strong import StrongMap
+from ..state.strong.deadlines import deadline_of
 from .checks import admit, for_tenant, within_tenant
 from .protocol import BATCH_BYTES, Invoke, Read, Scan, Write
 

@@ -9,9 +9,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ..background import cancel_and_wait
-from ..context import CURRENT, Call, Metadata, Principal
-from ..crdt import tree
+from ..calls.services import ServiceBlock
 from ..errors import (
     Conflict,
     CorruptData,
@@ -24,12 +22,14 @@ from ..errors import (
     ProtocolError,
     TooLarge,
 )
+from ..kernel.tenancy import Budgets, tenant_of
+from ..ports.background import cancel_and_wait
+from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.wire import to_failure
-from ..replication.block import ReplicationBlock
-from ..replication.uploads import Patch, Upload
-from ..runtime.tenancy import Budgets, tenant_of
 from ..security.permission_block import describe
-from ..services import ServiceBlock
+from ..state.crdt import tree
+from ..state.merged.block import ReplicationBlock
+from ..state.merged.uploads import Patch, Upload
 from . import protocol, relay
 from .checks import admit, check_kind, check_upload, check_value, served, within_tenant
 from .feeds import Feed

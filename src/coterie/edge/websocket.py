@@ -13,7 +13,7 @@ from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import ProtocolError as BadFrame
 
 from ..errors import InvalidConfiguration, PermissionDenied, Unavailable
-from ..runtime import NodeConfig
+from ..kernel import NodeConfig
 from .protocol import MAX_REPLY_BYTES, Link
 
 __all__ = ["dial", "tls_context"]

@@ -14,8 +14,8 @@ from .problems import HttpError
 from .request import Headers
 
 if TYPE_CHECKING:
-    from ..runtime import Runtime
-    from ..runtime.rules import Action
+    from ..kernel import Runtime
+    from ..kernel.rules import Action
 
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
 

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..context import Call, Metadata, trace_ids
+from ..calls.services.spec import MethodSpec
 from ..errors import InvalidConfiguration, NotFound, Overloaded, RemoteError, TooLarge, most_similar
+from ..kernel import Runtime
+from ..kernel.telemetry import Counter, Family, Histogram, gauge
+from ..kernel.telemetry.logs import logged_as
 from ..ports import Clock
+from ..ports.context import Call, Metadata, trace_ids
 from ..ports.usage import Usage
-from ..runtime import Runtime
-from ..services.spec import MethodSpec
-from ..telemetry import Counter, Family, Histogram, gauge
-from ..telemetry.logs import logged_as
 from .access import OPEN_PATHS, Access
 from .backend import Backend
 from .config import GatewayConfig
@@ -45,7 +45,7 @@ from .topics import TopicStreams
 from .tracing import end_span, start_span
 
 if TYPE_CHECKING:
-    from .admin import Console
+    from .operators import Console
 
 __all__ = ["Gateway", "create_asgi"]
 
@@ -239,7 +239,7 @@ class Gateway:
         if self.console_off or self._runtime is None:
             raise NotFound("the console is off", hint=self.console_off)
         if self._console is None:
-            from .admin import Console
+            from .operators import Console
 
             self._console = Console(self._runtime, self._config, self._access)
         return self._console

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import urlsplit
 
-from ..codec.schemas import Schema, Schemas
-from ..topics import Subscription, Topic
+from ..events import Subscription, Topic
+from ..ports.codec.schemas import Schema, Schemas
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import TOPICS

@@ -7,11 +7,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..context import Call, Metadata, Principal
 from ..errors import Conflict, InvalidConfiguration, PermissionDenied
+from ..kernel import Runtime
+from ..kernel.rules import Action
+from ..ports.context import Call, Metadata, Principal
 from ..ports.store import ABSENT, Check, Commit, Put
-from ..runtime import Runtime
-from ..runtime.rules import Action
 from ..security.api_keys import ApiKeys
 from ..security.permission_block import PermissionBlock
 from .access import OPEN_PATHS, Access, check_same_site, unauthorized

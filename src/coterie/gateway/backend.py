@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ..context import Metadata
+from ..calls.services.spec import MethodSpec, ServiceSpec
+from ..kernel.telemetry import Family
 from ..ports import Clock, Entropy
-from ..services.spec import MethodSpec, ServiceSpec
-from ..telemetry import Family
+from ..ports.context import Metadata
 
 if TYPE_CHECKING:
-    from ..runtime.sessions import Session
-    from ..topics import Subscription, Topic
-    from ..topics.reading import Tail
+    from ..events import Subscription, Topic
+    from ..events.reading import Tail
+    from ..kernel.sessions.session import Session
 
 __all__ = ["Backend", "DeclaredErrors"]
 

@@ -15,9 +15,9 @@ from urllib.parse import unquote
 import h11
 import msgspec
 
-from ..background import wait_at_most
 from ..errors import Overloaded
-from ..forks import own_descriptor, return_to_children
+from ..ports.background import wait_at_most
+from ..ports.forks import own_descriptor, return_to_children
 from .app import Gateway
 from .exchange import DRAINS, EDGE, PEER, TOPICS, ResponseHeaders
 from .floods import host_of

@@ -8,7 +8,7 @@ from contextlib import suppress
 from ..edge.centre import CentreBlock
 from ..edge.session import Session
 from ..errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
-from ..runtime import Runtime
+from ..kernel import Runtime
 from .access import Access, unauthorized
 from .config import GatewayConfig
 from .exchange import NDJSON, Exchange

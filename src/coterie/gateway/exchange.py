@@ -7,14 +7,14 @@ import math
 from http import HTTPStatus
 from typing import TYPE_CHECKING, ClassVar
 
-from ..context import Metadata, Principal
-from ..telemetry.tracing import Span
+from ..kernel.telemetry.tracing import Span
+from ..ports.context import Metadata, Principal
 from .problems import HttpError
 from .request import Headers, Scope, Send
 
 if TYPE_CHECKING:
-    from ..runtime.session_block import SessionBlock
-    from ..runtime.sessions import Session
+    from ..kernel.sessions.block import SessionBlock
+    from ..kernel.sessions.session import Session
 
 __all__ = [
     "DRAINS",

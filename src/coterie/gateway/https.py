@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
-from ..background import cancel_and_wait
 from ..errors import InvalidConfiguration
-from ..repeats import Repeats
+from ..ports.background import cancel_and_wait
+from ..ports.repeats import Repeats
 from .config import GatewayConfig
 from .floods import SilentConnections, host_of
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from ..codec import type_name
-from ..html import Markup, Template, element
-from ..services.spec import MethodSpec, ServiceSpec
+from ..calls.services.spec import MethodSpec, ServiceSpec
+from ..ports.codec import type_name
 from .backend import Backend
 from .config import GatewayConfig
+from .html import Markup, Template, element
 from .openapi import openapi
 
 __all__ = ["TEMPLATE", "html_index", "json_index"]

@@ -12,16 +12,16 @@ from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, quote_plus, urlencode
 
-from ..context import Principal
 from ..errors import PermissionDenied
-from ..html import Template, element
-from ..runtime import Runtime
+from ..kernel import Runtime
+from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
 from ..security.audit import AuditLog
 from ..security.permission_block import describe
 from .access import check_same_site
 from .config import GatewayConfig
 from .exchange import Exchange
+from .html import Template, element
 from .request import cookie
 
 if TYPE_CHECKING:

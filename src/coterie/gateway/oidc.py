@@ -14,9 +14,9 @@ import msgspec
 from joserfc import errors, jws, jwt
 from joserfc.jwk import KeySet
 
-from ..context import Principal
 from ..errors import Outcome, PermissionDenied, Unavailable
 from ..ports import Clock
+from ..ports.context import Principal
 from .config import OidcConfig, is_secure_url
 
 __all__ = ["Issuer"]

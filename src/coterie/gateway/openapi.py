@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import msgspec
 
-from ..codec import encode_hook
-from ..codec.schemas import REF, Schema, Schemas
-from ..resilience.keys import MAX_KEY
-from ..services.spec import MethodSpec, ParameterSpec
+from ..calls.resilience.keys import MAX_KEY
+from ..calls.services.spec import MethodSpec, ParameterSpec
+from ..ports.codec import encode_hook
+from ..ports.codec.schemas import REF, Schema, Schemas
 from .backend import Backend, DeclaredErrors
 from .config import GatewayConfig
 from .problems import ArgumentFault, Problem

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..telemetry import Family, render
+from ..kernel.telemetry import Family, render
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import Exchange

@@ -14,7 +14,7 @@ from typing import ClassVar
 
 import msgspec
 
-from ..codec import type_name
+from ..calls.services.spec import MethodSpec
 from ..errors import (
     Cancelled,
     Conflict,
@@ -34,7 +34,7 @@ from ..errors import (
     TooLarge,
     Unavailable,
 )
-from ..services.spec import MethodSpec
+from ..ports.codec import type_name
 from .backend import DeclaredErrors
 
 __all__ = [

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
-from ..codec import type_name
+from ..calls.resilience.keys import MAX_KEY
+from ..calls.services.spec import MethodSpec
 from ..errors import InvalidArgument, TooLarge
-from ..resilience.keys import MAX_KEY
-from ..services.spec import MethodSpec
+from ..ports.codec import type_name
 from .config import GatewayConfig
 from .problems import ArgumentFault, BadArguments, HttpError, argument_fault
 

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..errors import InvalidConfiguration
-from ..forks import keep_from_children, return_to_children
+from ..kernel import Runtime
+from ..kernel.settings.addresses import is_loopback
+from ..kernel.telemetry import Family, counters, gauge
 from ..ports import Clock
+from ..ports.forks import keep_from_children, return_to_children
+from ..ports.repeats import Repeats
 from ..ports.usage import Usage
-from ..repeats import Repeats
-from ..runtime import Runtime
-from ..runtime.addresses import is_loopback
-from ..telemetry import Family, counters, gauge
 from .app import Gateway
 from .backend import Backend
 from .config import LOOPBACK_HOSTS, GatewayConfig

@@ -10,8 +10,8 @@ from ..errors import InvalidArgument
 from .request import Scope, Send, cookie
 
 if TYPE_CHECKING:
-    from ..runtime.session_block import SessionBlock
-    from ..runtime.sessions import Session
+    from ..kernel.sessions.block import SessionBlock
+    from ..kernel.sessions.session import Session
 
 __all__ = ["resume_session"]
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from ..services.spec import MethodSpec
+from ..calls.services.spec import MethodSpec
 from .exchange import Exchange, stream_format
 
 __all__ = ["send_stream"]

@@ -11,7 +11,6 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from ..codec import UNENCODABLE, codec_for
 from ..errors import (
     InvalidArgument,
     InvalidConfiguration,
@@ -20,10 +19,11 @@ from ..errors import (
     PermissionDenied,
     Unavailable,
 )
-from ..topics.events import Event
-from ..topics.positions import Start, parse_start
-from ..topics.reading import Gap, Position
-from ..topics.topic import Topic
+from ..events.events import Event
+from ..events.positions import Start, parse_start
+from ..events.reading import Gap, Position
+from ..events.topic import Topic
+from ..ports.codec import UNENCODABLE, codec_for
 from .access import Access
 from .backend import Backend
 from .config import GatewayConfig
@@ -33,7 +33,7 @@ from .request import Disconnected, Receive, check_content_type, read_body
 from .tickets import Ticket
 
 if TYPE_CHECKING:
-    from ..runtime.session_block import SessionBlock
+    from ..kernel.sessions.block import SessionBlock
 
 __all__ = ["PARAMETERS", "TopicStreams"]
 

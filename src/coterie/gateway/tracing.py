@@ -6,8 +6,8 @@ import re
 
 from msgspec.structs import replace
 
-from ..context import Metadata
-from ..telemetry.tracing import Span, SpanContext, Tracer
+from ..kernel.telemetry.tracing import Span, SpanContext, Tracer
+from ..ports.context import Metadata
 from .exchange import Exchange
 
 __all__ = ["end_span", "start_span"]

@@ -1,14 +1,17 @@
-"""Runs an app as one member of a cluster: the composition root."""
+"""`App`, and what runs it as one member of a cluster: the composition root."""
 
-from ..admin.facts import NodeFacts, NodeStatus
-from ..runtime import NodeConfig, Ports
-from ..runtime.config import resolve
+from ..gateway.admin.facts import NodeFacts, NodeStatus
+from ..kernel import NodeConfig, Ports
+from ..kernel.settings.config import resolve
+from .app import App
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine
 from .mount import MountedNode, asgi
 from .node import Node
+from .target import load_app
 
 __all__ = [
+    "App",
     "Connection",
     "MountedNode",
     "Node",
@@ -19,6 +22,7 @@ __all__ = [
     "asgi",
     "check_guarantees",
     "connect",
+    "load_app",
     "open_engine",
     "resolve",
 ]

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ..actors.block import ActorBlock
-from ..coordination import CoordinationBlock
-from ..detection import DetectionBlock
-from ..detection.health import HealthBlock
+from ..calls.resilience import LimitBlock
+from ..calls.services import ServiceBlock
 from ..edge.block import EdgeBlock
 from ..edge.centre import CentreBlock
-from ..membership import MembershipBlock
-from ..replication.block import ReplicationBlock
-from ..resilience import LimitBlock
-from ..runtime import Block, Declarations, NodeConfig, Ports
-from ..runtime.logs import LogBlock
-from ..runtime.session_block import SessionBlock
+from ..events import TopicBlock
+from ..kernel import Block, Declarations, NodeConfig, Ports
+from ..kernel.detection import DetectionBlock
+from ..kernel.detection.health import HealthBlock
+from ..kernel.logs import LogBlock
+from ..kernel.membership import MembershipBlock
+from ..kernel.sessions.block import SessionBlock
 from ..security.exports import ExportBlock
 from ..security.permission_block import PermissionBlock
 from ..security.secret_block import SecretBlock
 from ..security.tenant_block import TenantBlock
-from ..services import ServiceBlock
-from ..state import StateBlock
-from ..topics import TopicBlock
-from ..workflows import WorkflowBlock
+from ..state.coordination import CoordinationBlock
+from ..state.merged.block import ReplicationBlock
+from ..state.strong import StateBlock
+from ..work.actors.block import ActorBlock
+from ..work.workflows import WorkflowBlock
 from .tls import TlsBlock
 from .tracing import TracingBlock
 

@@ -9,16 +9,16 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from ..background import Background, backoff_s
 from ..errors import CoterieError, InvalidConfiguration, PermissionDenied
-from ..membership import MembershipBlock
+from ..kernel import Runtime, follow
+from ..kernel.membership import MembershipBlock
+from ..kernel.telemetry import Family, gauge
+from ..ports.background import Background, backoff_s
 from ..ports.store import Batch
-from ..runtime import Runtime, follow
 from ..security.pki.authority import BACKDATE_S, Authority
 from ..security.pki.certificates import ROOT_PREFIX, roots_of
 from ..security.pki.credentials import FileCredentials, utc
 from ..security.pki.enrollment import Enrollment, Trust
-from ..telemetry import Family, gauge
 from .tls import TlsBlock
 
 __all__ = ["CertificateBlock"]

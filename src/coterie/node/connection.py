@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from ..admin.facts import NodeStatus
-from ..context import CURRENT
-from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
-from ..runtime.config import resolve
+from ..gateway.admin.facts import NodeStatus
+from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
+from ..kernel.settings.config import resolve
+from ..ports.context import CURRENT
 from .opening import open_runtime
 
 __all__ = ["Connection", "connect"]
@@ -27,7 +27,7 @@ class Connection:
 
     async def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
         """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
-        from ..admin.cluster import node_statuses
+        from ..gateway.admin.cluster import node_statuses
 
         return await node_statuses(self.runtime, timeout_s=timeout_s)
 

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Protocol
 
 from ..engines import find_engine, load
-from ..engines.system import SystemClock, SystemEntropy
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
+from ..kernel import Block, NodeConfig, Retention
+from ..kernel.settings.store_urls import main_url
 from ..ports import Clock, Engine, Entropy, Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
-from ..runtime import Block, NodeConfig, Retention
-from ..runtime.store_urls import main_url
+from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, check_new, differences
 from .engines import has_splits, open_engine, open_engines

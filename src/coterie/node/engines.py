@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ..engines import engines_that_outlive, find_engine, load
 from ..errors import InvalidConfiguration, Unsupported
+from ..events.topic import Topic
+from ..kernel import Block, Declarations, NodeConfig
 from ..ports import (
     Clock,
     Engine,
@@ -30,10 +32,8 @@ from ..ports import (
 )
 from ..ports.external import ExternalTopic
 from ..ports.queue import Queue
-from ..runtime import Block, Declarations, NodeConfig
-from ..state import Database
-from ..state.split import tables_prefix
-from ..topics.topic import Topic
+from ..state.strong import Database
+from ..state.strong.split import tables_prefix
 from .blocks import blocks_of
 from .moved import serve_moved
 from .moved_log import serve_moved_log

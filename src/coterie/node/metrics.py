@@ -7,11 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ..background import Background
-from ..ports.usage import Usage, queues_of
-from ..runtime import Runtime
-from ..telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
-from ..telemetry.history import (
+from ..kernel import Runtime
+from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
+from ..kernel.telemetry.history import (
     DETAIL,
     FRAME_S,
     SUMMARIES,
@@ -22,12 +20,14 @@ from ..telemetry.history import (
     Snapshot,
     Summary,
 )
-from ..telemetry.red import red_families
+from ..kernel.telemetry.red import red_families
+from ..ports.background import Background
+from ..ports.usage import Usage, queues_of
 from ..version import __version__
 
 if TYPE_CHECKING:
     from ..gateway import Gateway, HttpServer
-    from ..telemetry.otlp_metrics import MetricExport
+    from ..kernel.telemetry.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
 
@@ -56,7 +56,7 @@ class NodeMetrics:
         self._started = False
         self._export: MetricExport | None = None
         if not self._simulated and otlp.wanted("METRICS"):
-            from ..telemetry import otlp_metrics
+            from ..kernel.telemetry import otlp_metrics
 
             self._export = otlp_metrics.MetricExport(
                 runtime.app.name, runtime.name, runtime.ports.clock.time()
@@ -96,7 +96,7 @@ class NodeMetrics:
         if self._export is not None:
             families.append(self._export.pushes.family())
         if (tracer := self._runtime.operations.tracer) is not None:
-            from ..telemetry.exemplars import with_exemplars
+            from ..kernel.telemetry.exemplars import with_exemplars
 
             families = list(with_exemplars(families, tuple(tracer.buffer.latest)))
         overflow = counter(

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..context import CURRENT, Call
-from ..runtime import NodeConfig
-from ..runtime.config import resolve
-from ..services import ServiceDeclarations
-from ..telemetry.log_output import configure
+from ..calls.services import ServiceDeclarations
+from ..kernel import NodeConfig
+from ..kernel.settings.config import resolve
+from ..kernel.telemetry.log_output import configure
+from ..ports.context import CURRENT, Call
 from .node import Node
 
 if TYPE_CHECKING:

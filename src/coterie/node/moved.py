@@ -7,10 +7,10 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from ..codec import record_decoder
 from ..errors import Conflict, Fenced, Outcome, Unavailable
+from ..kernel.versions import rebased
+from ..ports.codec import record_decoder
 from ..ports.store import Batch, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
-from ..runtime.versions import rebased
 
 __all__ = ["Ends", "Move", "MovedStore", "move_key", "read_move", "serve_moved", "stays_behind", "write_move"]
 

@@ -8,17 +8,24 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ..admin.facts import NodeFacts
-from ..context import CURRENT, Call, Metadata
+from ..calls.services import (
+    Dispatcher,
+    ErrorRegistry,
+    MethodSpec,
+    ServiceBlock,
+    ServiceDeclarations,
+    ServiceSpec,
+)
 from ..errors import CoterieError, Outcome, Unavailable
+from ..events.reading import Tail
+from ..events.subscription import Subscription
+from ..events.topic import Topic
+from ..gateway.admin.facts import NodeFacts
+from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
+from ..kernel.settings.addresses import advertised_http
+from ..kernel.telemetry import Family
 from ..ports import Clock, Entropy
-from ..runtime import Block, NodeConfig, Observer, Ports, Runtime
-from ..runtime.addresses import advertised_http
-from ..services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBlock, ServiceDeclarations, ServiceSpec
-from ..telemetry import Family
-from ..topics.reading import Tail
-from ..topics.subscription import Subscription
-from ..topics.topic import Topic
+from ..ports.context import CURRENT, Call, Metadata
 from ..version import __version__
 from .metrics import NodeMetrics
 from .opening import open_runtime
@@ -26,7 +33,7 @@ from .opening import open_runtime
 if TYPE_CHECKING:
     from ..edge import Edge
     from ..gateway import HttpServer
-    from ..runtime.sessions import Session
+    from ..kernel.sessions.session import Session
 
 __all__ = ["Node"]
 

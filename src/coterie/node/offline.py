@@ -16,15 +16,15 @@ from typing import Any, cast
 
 import msgspec
 
-from ..background import Background, wait_at_most
-from ..coordination.settings import Settings
 from ..errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ..kernel import Declarations, NodeConfig, follow, read_all
 from ..ports import Engine, Entropy, Log, LogGuarantees, Store, StoreGuarantees, mask_url
+from ..ports.background import Background, wait_at_most
 from ..ports.store import Batch, Change, Entry, Page, Watch
-from ..replication.directories import replicas_directory
-from ..replication.journal import sync_directory
-from ..runtime import Declarations, NodeConfig, follow, read_all
-from ..state.split import tables_prefix
+from ..state.coordination.settings import Settings
+from ..state.merged.directories import replicas_directory
+from ..state.merged.journal import sync_directory
+from ..state.strong.split import tables_prefix
 from .engines import Opened
 
 __all__ = ["OfflineStart"]

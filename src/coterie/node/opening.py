@@ -8,8 +8,8 @@ from functools import partial
 
 import msgspec
 
+from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..ports import Clock, Entropy
-from ..runtime import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from .blocks import blocks_of_process
 from .engines import (
     Opened,
@@ -73,7 +73,7 @@ async def _open_ports(
     app: Declarations, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
 ) -> Ports:
     if given is None:
-        from ..engines.system import SystemClock, SystemEntropy
+        from ..ports.system import SystemClock, SystemEntropy
 
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()

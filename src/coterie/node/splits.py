@@ -9,17 +9,17 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from ..engines import find_engine, load
-from ..engines.system import SystemClock, SystemEntropy
 from ..errors import InvalidConfiguration, Unsupported, most_similar
+from ..kernel import Declarations, NodeConfig, Ports, Requirement, read_all
 from ..ports import Clock, Durability, Entropy, Store, mask_url
-from ..runtime import Declarations, NodeConfig, Ports, Requirement, read_all
-from ..state import Split, StrongMap
-from ..state.split import tables_prefix
-from ..state.splits.block import SplitBlock
-from ..state.splits.partitions import Partitions
-from ..state.splits.records import Sharding, read_table
-from ..state.splits.router import Flattened, Router
-from ..state.splits.routing import Routing
+from ..ports.system import SystemClock, SystemEntropy
+from ..state.strong import Split, StrongMap
+from ..state.strong.split import tables_prefix
+from ..state.strong.splits.block import SplitBlock
+from ..state.strong.splits.partitions import Partitions
+from ..state.strong.splits.records import Sharding, read_table
+from ..state.strong.splits.router import Flattened, Router
+from ..state.strong.splits.routing import Routing
 from .engines import open_engine
 
 __all__ = ["SplitBlock", "open_flattened", "with_splits"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
-from ..membership import MembershipBlock
-from ..runtime import Block, Runtime
+from ..kernel import Block, Runtime
+from ..kernel.membership import MembershipBlock
 from ..security.pki.credentials import NodeCredentials
 
 __all__ = ["TlsBlock"]

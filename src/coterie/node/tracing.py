@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, ClassVar
 
+from ..kernel import Block, Runtime
+from ..kernel.telemetry import Family, counter, gauge, otlp
+from ..kernel.telemetry.spans import Search, SpanBuffer
+from ..kernel.telemetry.tracing import Tracer
 from ..ports.usage import Usage
-from ..runtime import Block, Runtime
-from ..telemetry import Family, counter, gauge, otlp
-from ..telemetry.spans import Search, SpanBuffer
-from ..telemetry.tracing import Tracer
 
 __all__ = ["TracingBlock"]
 
@@ -77,7 +77,7 @@ class TracingBlock(Block):
 
 def _tracer_class() -> type[Tracer]:
     if "opentelemetry.sdk.trace" in sys.modules:
-        from ..telemetry.otel import ProviderTracer, has_provider
+        from ..kernel.telemetry.otel import ProviderTracer, has_provider
 
         if has_provider():
             return ProviderTracer

@@ -22,8 +22,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ..context import Metadata
 from ..errors import CoterieError, Outcome, RemoteError
+from .context import Metadata
 from .guarantees import Scope
 
 __all__ = [

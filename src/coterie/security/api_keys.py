@@ -10,11 +10,11 @@ from typing import Literal
 
 import msgspec
 
-from ..codec import record_decoder
-from ..context import Principal
 from ..errors import Conflict, NotFound, PermissionDenied, Unavailable
+from ..kernel import Runtime, read_all
+from ..ports.codec import record_decoder
+from ..ports.context import Principal
 from ..ports.store import ABSENT, Check, Commit, Put
-from ..runtime import Runtime, read_all
 
 __all__ = ["ApiKey", "ApiKeys"]
 

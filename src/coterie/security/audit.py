@@ -19,10 +19,10 @@ from typing import NamedTuple
 import msgspec
 
 from ..errors import Conflict, CorruptData, NotFound
+from ..kernel import Attempts, Runtime
+from ..kernel.settings.config import MIN_AUDIT_S
 from ..ports import Clock, Entropy, Store
 from ..ports.store import ABSENT, Check, Commit, Entry, Put
-from ..runtime import Attempts, Runtime
-from ..runtime.config import MIN_AUDIT_S
 
 __all__ = ["START", "AuditChain", "AuditEvent", "AuditLog", "Checkpoint", "Link"]
 

@@ -15,14 +15,14 @@ from typing import Any, cast
 
 import msgspec
 
-from ..context import Metadata, Principal
+from ..calls.services.contracts import VERSION, Export, Provider
+from ..calls.services.declarations import ServiceDeclarations
 from ..errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
-from ..membership import Endpoint, MemberDirectory
-from ..membership.membership import Membership
+from ..kernel import Block, Channels, Runtime
+from ..kernel.membership import Endpoint, MemberDirectory
+from ..kernel.membership.membership import Membership
+from ..ports.context import Metadata, Principal
 from ..ports.wire import Channel, Failure, Handlers, Request
-from ..runtime import Block, Channels, Runtime
-from ..services.contracts import VERSION, Export, Provider
-from ..services.declarations import ServiceDeclarations
 from .permissions import Permissions
 from .pki.credentials import NodeCredentials
 

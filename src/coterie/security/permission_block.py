@@ -9,13 +9,13 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ..background import Background, wait_at_most
-from ..context import Principal
 from ..errors import Outcome, Unavailable
+from ..kernel import Block, Runtime
+from ..kernel.settings.config import MIN_AUDIT_S
+from ..kernel.telemetry import Counter, Family, gauge
+from ..ports.background import Background, wait_at_most
+from ..ports.context import Principal
 from ..ports.usage import Usage
-from ..runtime import Block, Runtime
-from ..runtime.config import MIN_AUDIT_S
-from ..telemetry import Counter, Family, gauge
 from .audit import START, AuditEvent, AuditLog, Checkpoint
 from .permissions import Permissions
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator, Mapping
 from fnmatch import translate
 from typing import Any, NoReturn, Protocol, TypeAlias, get_args
 
-from ..context import CURRENT, Call, Principal
 from ..errors import InvalidConfiguration, PermissionDenied, most_similar
-from ..runtime.declarations import Declarations
-from ..runtime.rules import ANYONE, MEMBERS, Action, Grant, Question, Role, Rule
+from ..kernel.declarations import Declarations
+from ..kernel.rules import ANYONE, MEMBERS, Action, Grant, Question, Role, Rule
+from ..ports.context import CURRENT, Call, Principal
 
 __all__ = ["OBSERVER", "OPERATOR", "VIEWER", "Permissions"]
 

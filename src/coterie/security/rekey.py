@@ -8,21 +8,21 @@ from typing import Any
 
 import msgspec
 
-from ..codec.encryption import ENCRYPTED, EncryptionKeys, key_id
 from ..errors import Conflict, CorruptData
+from ..events import Topic
+from ..events.dead_letters import records_within
+from ..kernel import Attempts, Declarations, Runtime
+from ..kernel.reading import pages
+from ..ports.codec.encryption import ENCRYPTED, EncryptionKeys, key_id
 from ..ports.store import Check, Commit, Entry, Put
-from ..replication.block import ReplicationBlock
-from ..replication.maps import MergedMap
-from ..runtime import Attempts, Declarations, Runtime
-from ..runtime.reading import pages
-from ..state import StrongMap
-from ..state.deadlines import deadline_of, with_deadline, without_deadline
-from ..topics import Topic
-from ..topics.dead_letters import records_within
-from ..workflows import Workflow
-from ..workflows.keys import Keys
-from ..workflows.payloads import pieces_of
-from ..workflows.records import read_head
+from ..state.merged.block import ReplicationBlock
+from ..state.merged.maps import MergedMap
+from ..state.strong import StrongMap
+from ..state.strong.deadlines import deadline_of, with_deadline, without_deadline
+from ..work.workflows import Workflow
+from ..work.workflows.keys import Keys
+from ..work.workflows.payloads import pieces_of
+from ..work.workflows.records import read_head
 
 __all__ = ["Finding", "keys_of", "rekey"]
 

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from ..background import Background
 from ..errors import InvalidConfiguration
-from ..runtime import Block, Runtime
-from ..runtime.secrets import Secret
-from ..telemetry import Family, gauge
+from ..kernel import Block, Runtime
+from ..kernel.secrets import Secret
+from ..kernel.telemetry import Family, gauge
+from ..ports.background import Background
 from .pki.credentials import KeyCredentials
 
 __all__ = ["SecretBlock"]

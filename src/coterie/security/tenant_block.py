@@ -15,17 +15,17 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from ..background import Background
+from ..calls.resilience.rate import Gcra, Rate
+from ..calls.resilience.shared_rate import RateBinding, RateLimit
 from ..errors import CoterieError, RateLimited, TooLarge
-from ..repeats import Repeats
-from ..resilience.rate import Gcra, Rate
-from ..resilience.shared_rate import RateBinding, RateLimit
-from ..runtime import Block, Runtime
-from ..runtime.names import quoted
-from ..runtime.reading import pages
-from ..runtime.tenancy import Budgets, Quota, Quotas
-from ..state import StrongMap
-from ..telemetry import Counter, Family
+from ..kernel import Block, Runtime
+from ..kernel.names import quoted
+from ..kernel.reading import pages
+from ..kernel.telemetry import Counter, Family
+from ..kernel.tenancy import Budgets, Quota, Quotas
+from ..ports.background import Background
+from ..ports.repeats import Repeats
+from ..state.strong import StrongMap
 
 __all__ = ["TenantBlock"]
 
@@ -138,7 +138,7 @@ class TenantBlock(Block):
                     async for page in pages(runtime.ports.store, prefix):
                         stored += sum(len(entry.key) + len(entry.value) for entry in page)
             if "replication" in runtime.app.features and not runtime.config.edge:
-                from ..replication.block import ReplicationBlock
+                from ..state.merged.block import ReplicationBlock
 
                 stored += await runtime.block(ReplicationBlock).stored_bytes(tenant)
         usage.stored, usage.written, usage.measured_at = stored, usage.written - written, self._time()

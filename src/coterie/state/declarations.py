@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from ..codec import EncryptionKeys
-from ..crdt import Mergeable
 from ..errors import InvalidConfiguration
+from ..kernel.declarations import Declarations, checked_function, checked_name
+from ..kernel.rules import Who
+from ..ports.codec import EncryptionKeys
 from ..ports.guarantees import Durability
-from ..replication.maps import MergedMap
-from ..runtime.declarations import Declarations, checked_function, checked_name
-from ..runtime.rules import Who
-from .counters import StrongCounter
-from .maps import StrongMap
-from .scanning import Scanning, scans
-from .split import Split
-from .transactions import Transaction, Transactional
-from .two_phase import Database
+from .crdt import Mergeable
+from .merged.maps import MergedMap
+from .strong.counters import StrongCounter
+from .strong.maps import StrongMap
+from .strong.scanning import Scanning, scans
+from .strong.split import Split
+from .strong.transactions import Transaction, Transactional
+from .strong.two_phase import Database
 
 __all__ = ["StateDeclarations"]
 
@@ -97,7 +97,7 @@ class StateDeclarations(Declarations):
         self.restrict("write", name, write)
         self.declare("map", _MapName(checked_name("a map", name)))
         if consistency != "strong":
-            from ..replication.maps import MergedMap
+            from .merged.maps import MergedMap
 
             merged = MergedMap(
                 name, tp, consistency=consistency, replicas=replicas, encrypt=encrypt, per_tenant=per_tenant
@@ -144,7 +144,7 @@ class StateDeclarations(Declarations):
 
         They are stored in a strong map of this name, so the options are those of `map`.
         """
-        from .counters import StrongCounter
+        from .strong.counters import StrongCounter
 
         if getattr(split, "until", "/") != "/":
             raise InvalidConfiguration(

@@ -8,13 +8,13 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from ..codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
-from ..codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
-from ..context import current
 from ..errors import CorruptData, InvalidArgument
+from ..kernel.tenancy import Budgets, tenant_of
+from ..ports.codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
+from ..ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
+from ..ports.context import current
 from ..ports.store import Entry
-from ..runtime.tenancy import Budgets, tenant_of
-from .deadlines import deadline_of, without_deadline
+from .strong.deadlines import deadline_of, without_deadline
 
 __all__ = ["Item", "MapValues"]
 

@@ -10,18 +10,18 @@ from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from ..context import CURRENT, Call
 from ..engines import DEFAULT_URL
 from ..engines.memory.network import MemoryNetwork
-from ..engines.system import SystemClock, SystemEntropy
 from ..errors import InvalidConfiguration
 from ..node import Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine
 from ..ports import Clock, Durability, Engine, Store
+from ..ports.context import CURRENT, Call
+from ..ports.system import SystemClock, SystemEntropy
 
 if TYPE_CHECKING:
-    from ..app import App
+    from ..node import App
 
 __all__ = ["Cluster"]
 

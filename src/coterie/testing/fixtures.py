@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from .cluster import Cluster
 
 if TYPE_CHECKING:
-    from ..app import App
+    from ..node import App
 
 __all__ = ["cluster_fixture"]
 

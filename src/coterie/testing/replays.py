@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..errors import InvalidArgument, Outcome
-from ..runtime import Record
-from ..workflows import Head, Runs, Status
-from ..workflows.history import read_run
-from ..workflows.keys import Keys
-from ..workflows.payloads import Seals
-from ..workflows.records import Cause, Detail, encode, read_detail
-from ..workflows.replay import replay
+from ..kernel import Record
+from ..work.workflows import Head, Runs, Status
+from ..work.workflows.history import read_run
+from ..work.workflows.keys import Keys
+from ..work.workflows.payloads import Seals
+from ..work.workflows.records import Cause, Detail, encode, read_detail
+from ..work.workflows.replay import replay
 
 if TYPE_CHECKING:
-    from ..app import App
+    from ..node import App
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 

@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple
 
 import msgspec
 
-from ..engines.system import SystemClock
 from ..errors import Conflict, CoterieError, InvalidArgument
-from ..membership import MembershipBlock
+from ..kernel import read_all
+from ..kernel.membership import MembershipBlock
 from ..ports import Store
 from ..ports.store import Commit
-from ..runtime import read_all
-from ..state.counters import StrongCounter
-from ..state.deadlines import without_deadline
-from ..state.two_phase import prefix_of
-from ..workflows import Runner, Runs, Signal, Status, Workflow
-from ..workflows.history import Filter, find_runs
+from ..ports.system import SystemClock
+from ..state.strong.counters import StrongCounter
+from ..state.strong.deadlines import without_deadline
+from ..state.strong.two_phase import prefix_of
+from ..work.workflows import Runner, Runs, Signal, Status, Workflow
+from ..work.workflows.history import Filter, find_runs
 from .cluster import Cluster
 
 if TYPE_CHECKING:
-    from ..app import App
+    from ..node import App
 
 __all__ = ["run_workflow"]
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.engines.sqlite.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.ports.system import SystemClock, SystemEntropy
 
 WORKER = Path(__file__).with_name("crash_worker.py")
 PATIENCE_S = 300.0

@@ -17,10 +17,10 @@ from typing import Any
 from coterie.engines.sqlite.batch import Applier
 from coterie.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie.engines.sqlite.sessions import SessionLog
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict
 from coterie.ports.log import Record
 from coterie.ports.store import ABSENT, Check, Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 COUNTER = "counter"
 TOPIC = "topic"

@@ -12,8 +12,8 @@ import pytest
 from power_disk import Record, Step, after_power_loss
 
 from coterie.engines.sqlite.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 pytestmark = [
     pytest.mark.slow("src/coterie/engines/sqlite"),

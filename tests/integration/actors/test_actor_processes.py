@@ -17,11 +17,11 @@ from process_harness import Coterie, command
 from real_engines import ENGINES, engine_url
 
 from coterie import CoterieError, Outcome
-from coterie.actors import ActorSpec
-from coterie.admin.actors import reminders
-from coterie.runtime import Runtime, read_all
+from coterie.gateway.admin.actors import reminders
+from coterie.kernel import Runtime, read_all
 from coterie.testing.lab.network import CLEAR, Conditions
 from coterie.testing.lab.proxy import Link, Proxy
+from coterie.work.actors import ActorSpec
 
 PROGRAM = str(Path(__file__).with_name("diary.py"))
 KEYS = [f"k{n}" for n in range(12)]

@@ -11,8 +11,8 @@ from typing import Any
 import httpx
 
 from coterie import App, Retry, step, wait_for
-from coterie.codec import EncryptionKeys
 from coterie.node import Node, NodeConfig
+from coterie.ports.codec import EncryptionKeys
 
 app = App("desk")
 keys = EncryptionKeys("k" * 32)

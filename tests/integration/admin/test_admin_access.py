@@ -9,9 +9,9 @@ import httpx
 import pytest
 from admin_sample import Api, app, serving, stock
 
-from coterie.admin.registry import endpoints
-from coterie.context import Principal
+from coterie.gateway.admin.registry import endpoints
 from coterie.node import Node, NodeConfig
+from coterie.ports.context import Principal
 from coterie.ports.store import Commit, Put
 from coterie.security.api_keys import ApiKeys
 from coterie.security.audit import AuditLog

@@ -10,12 +10,12 @@ import pytest
 from admin_sample import app, ask, cards, limits, orders, pay, sealed, serving, stock
 
 from coterie import App, Conflict, Unavailable, quorum
-from coterie.admin.nodes import nodes
-from coterie.admin.registry import endpoints
-from coterie.admin.services import breakers
-from coterie.context import current
 from coterie.errors import LeaseLost
-from coterie.gateway import admin
+from coterie.gateway import operators as admin
+from coterie.gateway.admin.nodes import nodes
+from coterie.gateway.admin.registry import endpoints
+from coterie.gateway.admin.services import breakers
+from coterie.ports.context import current
 from coterie.testing import Cluster
 
 

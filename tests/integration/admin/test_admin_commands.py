@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from msgspec import inspect as types
 
-from coterie.admin.registry import endpoints
 from coterie.cli.main import _cli, main
+from coterie.gateway.admin.registry import endpoints
 
 SAMPLES = {"kind": "election", "statuses": ("parked", "due"), "attributes": {"a": "b c"}, "from_step": "2"}
 RENAMED = {"from_step": "step"}

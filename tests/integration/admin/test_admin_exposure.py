@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from coterie import App, Retry, step
-from coterie.admin.workflows import list_runs, show_run
+from coterie.gateway.admin.workflows import list_runs, show_run
 from coterie.node import Node, NodeConfig
 
 

@@ -22,13 +22,13 @@ from guarded_shop import bearer
 from identity_provider import NEW, Provider, forgeries
 
 from coterie import App, EncryptionKeys, PermissionDenied, Principal, acting_as, as_tenant
-from coterie.engines.system import SystemEntropy
 from coterie.errors import CorruptData
 from coterie.gateway.tickets import Ticket
+from coterie.kernel import Runtime
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
-from coterie.runtime import Runtime
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.authority import Authority
 from coterie.testing.lab.linux import entered

@@ -29,13 +29,13 @@ from coterie import (
     step,
 )
 from coterie.errors import TooLarge
+from coterie.events.reading import Reader
+from coterie.kernel.reading import read_all
+from coterie.kernel.tenancy import tenant_prefix
 from coterie.node import Node, NodeConfig
-from coterie.runtime.reading import read_all
-from coterie.runtime.tenancy import tenant_prefix
 from coterie.security.api_keys import ApiKeys
 from coterie.security.tenant_block import TenantBlock
 from coterie.testing import Cluster
-from coterie.topics.reading import Reader
 
 app = App("saas")
 CUSTOMER = app.grant(Role("customer"), to=["service:*"])

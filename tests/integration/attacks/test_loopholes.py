@@ -26,11 +26,11 @@ from coterie import (
     principal,
     step,
 )
-from coterie.context import current
 from coterie.errors import InvalidArgument
-from coterie.membership import Member, block
+from coterie.kernel.membership import Member, block
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
+from coterie.ports.context import current
 from coterie.ports.store import Commit, Put
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.credentials import write_private

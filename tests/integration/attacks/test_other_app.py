@@ -26,10 +26,10 @@ from coterie import (
     allow,
     principal,
 )
-from coterie.app.compatibility import compare
-from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration
 from coterie.node import Node, NodeConfig
+from coterie.node.compatibility import compare
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.exports import ExportBlock, _Guard, _identity_of
 from coterie.security.pki.authority import Authority, host_key

@@ -25,15 +25,15 @@ from coterie import (
     idempotent,
     step,
 )
-from coterie.app.compatibility import compare
 from coterie.cli import main
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
+from coterie.kernel.results import EncryptedResults
+from coterie.node.compatibility import compare
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
-from coterie.runtime.results import EncryptedResults
 from coterie.security.rekey import _Rekeying, rekey
 from coterie.testing import Cluster
-from coterie.workflows.payloads import Payloads
+from coterie.work.workflows.payloads import Payloads
 
 OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
 

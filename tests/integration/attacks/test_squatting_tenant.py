@@ -9,11 +9,11 @@ import pytest
 from guarded_shop import fails_with_mutant
 
 from coterie import App, Workflow, as_tenant, idempotency_key, idempotent, principal, sleep, step
-from coterie.app.compatibility import compare
-from coterie.coordination.names import scoped
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, NotFound, PermissionDenied
+from coterie.node.compatibility import compare
+from coterie.state.coordination.names import scoped
 from coterie.testing import Cluster
-from coterie.workflows.run import Run
+from coterie.work.workflows.run import Run
 
 app = App("saas")
 one_each = app.queue("one-each", per_key=1)

@@ -8,9 +8,9 @@ import time
 
 from attack_hosts import KEY, SLOW, Hosts
 
-from coterie.codec.frames import PREFIX
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp.messages import MAGIC, VERSION, Hello, Pong, Welcome, decode, encode
+from coterie.ports.codec.frames import PREFIX
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials
 

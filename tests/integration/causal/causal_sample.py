@@ -9,8 +9,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie import Actor, App, NotHereYet, Register, Session, Transaction, idempotent, step, wait_for
-from coterie.context import CURRENT
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
+from coterie.ports.context import CURRENT
 from coterie.testing import Cluster
 
 app = App("notes")

@@ -12,13 +12,13 @@ from causal_sample import app, at, caller, notes, protects, replies, write
 from mutation import fails_with_mutant
 
 from coterie import InvalidArgument, NotHereYet, Outcome, Session, Unavailable, deadline
-from coterie.crdt import Delta
+from coterie.kernel.sessions.session import Dependency
 from coterie.node import Node
-from coterie.replication import frontier
-from coterie.replication.block import ReplicationBlock
-from coterie.replication.causal import CausalAccess
-from coterie.replication.roster import CAUSAL
-from coterie.runtime.sessions import Dependency
+from coterie.state.crdt import Delta
+from coterie.state.merged import frontier
+from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged.causal import CausalAccess
+from coterie.state.merged.roster import CAUSAL
 from coterie.testing import Cluster
 
 LONG_S = 300

@@ -31,13 +31,13 @@ from causal_sample import (
 )
 
 from coterie import App, Register, idempotency_key
-from coterie.context import Metadata
 from coterie.gateway import GatewayConfig, create_asgi
+from coterie.kernel.sessions.calls import SessionChannel
 from coterie.node import Node, NodeConfig
+from coterie.ports.context import Metadata
 from coterie.ports.wire import Handlers, Request
-from coterie.runtime.session_calls import SessionChannel
 from coterie.testing import Cluster
-from coterie.workflows import Runs
+from coterie.work.workflows import Runs
 
 
 async def failing(key: str) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from coterie import App, CoterieError, NotFound, Unavailable
 from coterie.errors import AlreadyExists, InvalidConfiguration, NotRunning, Unsupported
-from coterie.membership import MembershipBlock, MemberState
+from coterie.kernel.membership import MembershipBlock, MemberState
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports import Durability
 from coterie.testing import Cluster
@@ -36,7 +36,7 @@ class World:
                 world.entered.append("out")
 
             async def here(self) -> str:
-                from coterie.context import current
+                from coterie.ports.context import current
 
                 return current().node
 

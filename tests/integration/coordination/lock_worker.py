@@ -11,7 +11,7 @@ import asyncio
 import sys
 
 from coterie import App, CoterieError, Fenced
-from coterie.coordination import Election, Lease, Lock
+from coterie.state.coordination import Election, Lease, Lock
 
 app = App("stopped")
 counters = app.map("counters", int)

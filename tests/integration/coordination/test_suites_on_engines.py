@@ -13,9 +13,9 @@ import test_sequences_and_barriers as others
 from coordination_place import Place
 from real_engines import ENGINES, engine_url
 
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Store
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.conformance.store.fixture import view
 
 SCENARIOS: list[Callable[[Place], Awaitable[None]]] = [

@@ -21,8 +21,8 @@ import pytest
 from redis.asyncio import Redis
 
 from coterie import App, Transaction
-from coterie.background import cancel_and_wait
 from coterie.node import Node, NodeConfig
+from coterie.ports.background import cancel_and_wait
 from coterie.testing import lab
 
 pytestmark = pytest.mark.slow("src/coterie/engines")

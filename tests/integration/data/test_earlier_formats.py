@@ -19,11 +19,11 @@ import pytest
 from coterie import App
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.jetstream import JetStream
-from coterie.engines.system import SystemEntropy
 from coterie.errors import CorruptData
 from coterie.node import Node, NodeConfig, connect
 from coterie.node.data import open_data
 from coterie.ports.log import Record, Stored
+from coterie.ports.system import SystemEntropy
 from coterie.testing import lab
 
 PROGRAM = "from coterie import App\n\napp = App('shop')\nstock = app.map('stock', int)\n"

@@ -17,11 +17,11 @@ from coterie.engines.etcd.watch import EtcdWatch
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.jetstream import JetStream
 from coterie.engines.redis.follower import Follower
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
 from coterie.node import open_engine
 from coterie.ports import Engine, Store
 from coterie.ports.store import Check, Commit, Fence, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 from coterie.testing.conformance.store.fixture import Replay, contents
 

@@ -9,12 +9,12 @@ from typing import Any, Literal
 from money import ALL, Accounts, app, bank, purse, save, vault
 
 from coterie import CoterieError, Outcome, Unavailable
-from coterie.membership import MembershipBlock
+from coterie.kernel import read_all
+from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node
 from coterie.ports import Store
 from coterie.ports.store import Commit
-from coterie.runtime import read_all
-from coterie.state.two_phase import prefix_of, read_transaction
+from coterie.state.strong.two_phase import prefix_of, read_transaction
 from coterie.testing import Cluster
 
 Fault = Literal["dies", "stands still", "gets no answer", "is cut off"]

@@ -10,9 +10,9 @@ from typing import Any
 import asyncpg
 
 from coterie import App, Transaction, step
+from coterie.kernel import read_all
 from coterie.ports import Store
-from coterie.runtime import read_all
-from coterie.state.two_phase import prefix_of
+from coterie.state.strong.two_phase import prefix_of
 
 app = App("money")
 purse = app.map("purse", int)

@@ -12,8 +12,8 @@ from money import ALL, Accounts, Robbed, app, purse, save, saving, saving_within
 from coterie import Unavailable
 from coterie.engines.postgres.participant import PostgresParticipant
 from coterie.ports.store import ABSENT, Check
-from coterie.state.transactions import Transaction
-from coterie.state.two_phase import Coordinator, Decision
+from coterie.state.strong.transactions import Transaction
+from coterie.state.strong.two_phase import Coordinator, Decision
 from coterie.testing import Cluster, run_workflow
 
 pytestmark = [

@@ -24,7 +24,7 @@ from coterie import (
 )
 from coterie.engines.postgres.participant import PostgresParticipant
 from coterie.errors import InvalidConfiguration
-from coterie.runtime import GlobalTransactions
+from coterie.kernel import GlobalTransactions
 from coterie.testing import Cluster, lab
 from coterie.testing.lab.network import Address
 

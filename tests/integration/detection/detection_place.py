@@ -8,13 +8,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from coterie import App
-from coterie.context import current
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.engine import open_engine as open_memory
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire
 from coterie.node import Connection, Node, NodeConfig, Ports, connect
+from coterie.ports.context import current
+from coterie.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["Place", "eventually", "open_place"]
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from detection_place import Place, eventually, open_place
 
-from coterie.detection import DetectionBlock
-from coterie.membership import MemberDirectory, MembershipBlock
-from coterie.runtime import Runtime
+from coterie.kernel import Runtime
+from coterie.kernel.detection import DetectionBlock
+from coterie.kernel.membership import MemberDirectory, MembershipBlock
 
 
 def wires() -> pytest.MarkDecorator:

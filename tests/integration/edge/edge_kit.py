@@ -18,11 +18,11 @@ from coterie import (
     allow,
     idempotent,
 )
-from coterie.context import current
 from coterie.node import Node, NodeConfig
-from coterie.replication.block import ReplicationBlock
-from coterie.replication.log import ReplicaLog
+from coterie.ports.context import current
 from coterie.security.api_keys import ApiKeys
+from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged.log import ReplicaLog
 from coterie.testing import Cluster
 
 T = TypeVar("T")

@@ -17,9 +17,6 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
-from coterie.admin.doctor import doctor
-from coterie.background import cancel_and_wait
-from coterie.crdt import Entries, VersionVector, merge, paths
 from coterie.edge import centre, checks, quotas, relay
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import (
@@ -41,12 +38,15 @@ from coterie.edge.session import Session
 from coterie.edge.websocket import dial
 from coterie.errors import TooLarge
 from coterie.gateway.access import Access
+from coterie.gateway.admin.doctor import doctor
 from coterie.node import NodeConfig
+from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Page
 from coterie.ports.wire import Failure
-from coterie.replication.table import Table
-from coterie.replication.uploads import Patch, Upload
 from coterie.security.api_keys import ApiKeys
+from coterie.state.crdt import Entries, VersionVector, merge, paths
+from coterie.state.merged.table import Table
+from coterie.state.merged.uploads import Patch, Upload
 
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 

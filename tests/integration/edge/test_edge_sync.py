@@ -27,20 +27,20 @@ from coterie import (
     Unavailable,
     as_tenant,
 )
-from coterie.admin.edges import edges
-from coterie.admin.replicas import replication
-from coterie.coordination.schedule import Tick
 from coterie.edge import block, client, copy, feeds, this_edge
 from coterie.edge.connection import Connection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.edge.registry import Registry
 from coterie.edge.session import Session
 from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
+from coterie.gateway.admin.edges import edges
+from coterie.gateway.admin.replicas import replication
 from coterie.node import Node, NodeConfig
-from coterie.replication import garbage
-from coterie.replication.block import ReplicationBlock
-from coterie.replication.uploads import Upload
+from coterie.state.merged import garbage
+from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged.uploads import Upload
 from coterie.testing import Cluster
+from coterie.work.schedules.schedule import Tick
 
 slow = pytest.mark.slow("src/coterie/edge", "src/coterie/replication")
 
@@ -88,7 +88,7 @@ async def test_bytes_follow_the_difference_and_not_the_history_or_the_size() -> 
 
 
 async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
-    with patch.object(garbage, "COLLECT_S", 0.05), patch("coterie.replication.block.COLLECT_S", 0.05):
+    with patch.object(garbage, "COLLECT_S", 0.05), patch("coterie.state.merged.block.COLLECT_S", 0.05):
         async with Halls() as c:
             edge, log = await c.add_edge("a", "counts=a/"), c.log("counts")
             for key in ("a/continued", "a/old"):

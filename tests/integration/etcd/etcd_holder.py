@@ -14,9 +14,9 @@ import signal
 import sys
 
 from coterie.engines.etcd.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Fenced
 from coterie.ports.store import ABSENT, Check, Commit, Fence, Put, Store
+from coterie.ports.system import SystemClock, SystemEntropy
 
 LEASE_S = 2
 

@@ -17,8 +17,8 @@ import msgspec
 import pydantic
 
 from coterie import App, Topic
-from coterie.context import Metadata
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.calls.services.registry import ErrorRegistry
+from coterie.calls.services.spec import MethodSpec, ServiceSpec, describe
 from coterie.errors import (
     AlreadyExists,
     Conflict,
@@ -31,9 +31,9 @@ from coterie.errors import (
     Unavailable,
 )
 from coterie.gateway import HttpServer
-from coterie.services.registry import ErrorRegistry
-from coterie.services.spec import MethodSpec, ServiceSpec, describe
-from coterie.telemetry import Family, gauge
+from coterie.kernel.telemetry import Family, gauge
+from coterie.ports.context import Metadata
+from coterie.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["Raw", "SampleBackend", "Serve", "SystemClock", "eventually"]
 

@@ -20,11 +20,11 @@ from websockets.exceptions import ConnectionClosedError, InvalidStatus
 
 from coterie import App
 from coterie.errors import InvalidConfiguration
+from coterie.events.reading import Position
 from coterie.gateway import Gateway, GatewayConfig, HttpServer, create_asgi
 from coterie.gateway.tickets import Ticket
 from coterie.ports.log import Record
 from coterie.testing import Cluster
-from coterie.topics.reading import Position
 
 TOKEN = "the-token-of-the-gateway"
 LOGIN = {"Authorization": f"Bearer {TOKEN}"}

@@ -19,8 +19,8 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from coterie import App, Transaction
 from coterie.errors import NotFound, Unsupported
+from coterie.events import CloudEvents, Event, Topic
 from coterie.testing import Cluster, lab
-from coterie.topics import CloudEvents, Event, Topic
 
 pytestmark = [
     pytest.mark.slow("src/coterie/engines/kafka", "src/coterie/topics"),
@@ -197,7 +197,7 @@ async def test_a_missing_topic_is_not_created(cluster: lab.Cluster) -> None:
 
 
 async def test_added_partitions_are_consumed(cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.topics.external._REFRESH_S", 0.2)
+    monkeypatch.setattr("coterie.events.external._REFRESH_S", 0.2)
     owner, app = await Owner(cluster).create(1), App("site")
     numbers = app.topic("numbers", int, at=owner.url)
     events = collect(numbers)

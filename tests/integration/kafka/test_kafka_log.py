@@ -17,10 +17,10 @@ from coterie.engines.kafka.clients import Appender
 from coterie.engines.kafka.config import KafkaConfig
 from coterie.engines.kafka.engine import KafkaEngine, open_engine
 from coterie.engines.kafka.external import open_topic
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 from coterie.ports import Durability
 from coterie.ports.log import Record
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 from coterie.testing.conformance.log.fixture import append, everything, values
 

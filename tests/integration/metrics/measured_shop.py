@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie import App, CoterieError, Retry, Transaction
+from coterie.calls.resilience import QueueConfig
 from coterie.node import Node, NodeConfig
-from coterie.resilience import QueueConfig
 
 app = App("shop")
 stock = app.map("stock", int)

@@ -23,8 +23,8 @@ from rich.console import Console
 from simulation.topics.virtual import simulate
 
 from coterie import App, CoterieError
-from coterie.admin.metrics import history, top
 from coterie.cli.top import screen
+from coterie.gateway.admin.metrics import history, top
 from coterie.testing import Cluster
 
 
@@ -118,7 +118,7 @@ async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -
 
 
 async def test_lag_shows_without_a_scrape_and_idle_partitions_cost_no_reads(monkeypatch: Any) -> None:
-    from coterie.topics import facts
+    from coterie.events import facts
 
     read, reads = facts._partition, []
     monkeypatch.setattr(facts, "_SAMPLE_S", 0.01)

@@ -14,9 +14,9 @@ from nats.errors import Error as NatsError
 from coterie.engines.nats.client import EndableClient
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.engine import NatsEngine
-from coterie.engines.system import SystemEntropy
 from coterie.errors import Conflict, CoterieError, Outcome, Unavailable
 from coterie.ports.store import ABSENT, Check, Commit, Put, Store, Watch
+from coterie.ports.system import SystemEntropy
 from coterie.testing import lab
 from coterie.testing.conformance.store.fixture import view
 

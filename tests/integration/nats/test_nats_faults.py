@@ -11,10 +11,10 @@ from nats_kit import Writers, create, eventually, follow, in_order, open_nats
 
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.connection import Connection
-from coterie.engines.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemEntropy
 from coterie.testing import lab
 
 pytestmark = pytest.mark.slow("src/coterie/engines/nats")

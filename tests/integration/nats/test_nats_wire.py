@@ -24,8 +24,8 @@ from coterie.engines.nats.wire_messages import (
     decode,
     encode,
 )
-from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Channel
 from coterie.testing import lab
 from coterie.testing.conformance.wire.fixture import Service, decoded, encoded

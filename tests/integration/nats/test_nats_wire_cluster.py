@@ -12,8 +12,8 @@ from nats_kit import acknowledged, eventually, in_order
 
 from coterie.engines.nats.config import NatsConfig
 from coterie.engines.nats.wire import NatsWire
-from coterie.engines.system import SystemEntropy
 from coterie.errors import CoterieError, Outcome, Unavailable
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Channel
 from coterie.testing import lab
 from coterie.testing.conformance.wire.fixture import Service, decoded, encoded

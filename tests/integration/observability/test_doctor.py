@@ -18,18 +18,18 @@ import msgspec
 import pytest
 
 from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
-from coterie.admin.checks import CHECKS
-from coterie.admin.cluster import TIMEOUT_S, members_of
-from coterie.admin.diagnosis import Facts, Finding, diagnose, finding
-from coterie.admin.doctor import doctor, gather
-from coterie.background import cancel_and_wait
+from coterie.calls.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.cli.main import _cli
-from coterie.detection import DetectionBlock, health
-from coterie.engines.system import SystemClock
-from coterie.membership import MembershipBlock
+from coterie.gateway.admin.checks import CHECKS
+from coterie.gateway.admin.cluster import TIMEOUT_S, members_of
+from coterie.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
+from coterie.gateway.admin.doctor import doctor, gather
+from coterie.kernel import Runtime
+from coterie.kernel.detection import DetectionBlock, health
+from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, connect
-from coterie.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
-from coterie.runtime import Runtime
+from coterie.ports.background import cancel_and_wait
+from coterie.ports.system import SystemClock
 from coterie.testing import Cluster
 
 

@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from coterie import App, InvalidArgument, NotFound, RemoteError, Retry, idempotent, step
-from coterie.admin.logs import errors, log_levels, set_log_level
-from coterie.context import CURRENT, current, trace_ids
+from coterie.gateway.admin.logs import errors, log_levels, set_log_level
 from coterie.node import NodeConfig, connect
+from coterie.ports.context import CURRENT, current, trace_ids
 from coterie.testing import Cluster
 
 app = App("bugs")

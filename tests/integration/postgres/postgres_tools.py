@@ -10,8 +10,8 @@ from typing import Any
 import asyncpg
 
 from coterie.engines.postgres.engine import PostgresEngine, open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.ports.store import ABSENT, Check, Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.lab import Cluster
 
 QUICK = {"recovery_init_sync_method": "syncfs"}

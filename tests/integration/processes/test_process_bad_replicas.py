@@ -18,7 +18,7 @@ YEAR_S = 365 * 86_400
 PROGRAM = """
 import os, time
 from coterie import App, Counter, Record, Register, RemoveWinsSet
-from coterie.replication import block
+from coterie.state.merged import block
 
 block.COLLECT_S = 0.2
 time.time = lambda real=time.time: real() + float(os.environ.get("AHEAD_S", 0))

@@ -17,10 +17,9 @@ from process_buyer import hammer_until_gone
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, clean_environment, eventually, traces
 
 from coterie import App
-from coterie.app import load_app
+from coterie.calls.services import make_client
 from coterie.errors import Unavailable
-from coterie.node import NodeConfig, connect
-from coterie.services import make_client
+from coterie.node import NodeConfig, connect, load_app
 
 StartNode = Callable[..., Coterie]
 

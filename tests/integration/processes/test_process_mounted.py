@@ -200,7 +200,7 @@ def test_an_asgi_server_runs_it_by_itself(tmp_path: Path) -> None:
     script = f"""
 import asyncio, signal, os, sys
 import httpx, uvicorn
-from coterie.app import load_app
+from coterie.node import load_app
 
 async def main():
     server = uvicorn.Server(uvicorn.Config(load_app({str(SAMPLE)!r}).asgi(), port=0, log_level="error"))

@@ -16,9 +16,9 @@ from coterie.engines.rabbitmq import log as log_module
 from coterie.engines.rabbitmq.config import RabbitConfig
 from coterie.engines.rabbitmq.log import RabbitLog
 from coterie.engines.rabbitmq.queue import open_topic
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable, Unsupported
 from coterie.node import Node, NodeConfig, open_engine
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 from coterie.testing.conformance.log.fixture import TOPIC, append, everything, values
 

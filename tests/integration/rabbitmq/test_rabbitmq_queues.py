@@ -15,11 +15,11 @@ import pytest_asyncio
 
 from coterie import App, Retry, Transaction
 from coterie.engines.rabbitmq.queue import open_topic
-from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
+from coterie.events import CloudEvents, Event, queues
 from coterie.ports.queue import Message
+from coterie.ports.system import SystemEntropy
 from coterie.testing import Cluster, lab
-from coterie.topics import CloudEvents, Event, queues
 
 pytestmark = [
     pytest.mark.slow("src/coterie/engines/rabbitmq", "src/coterie/topics"),

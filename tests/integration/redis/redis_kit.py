@@ -12,9 +12,9 @@ from redis.asyncio import Redis
 
 from coterie.engines.redis.config import RedisConfig
 from coterie.engines.redis.engine import RedisEngine
-from coterie.engines.system import SystemEntropy
 from coterie.errors import CoterieError, Outcome
 from coterie.ports.store import Batch, Commit, Put, Store, Watch
+from coterie.ports.system import SystemEntropy
 from coterie.testing import lab
 from coterie.testing.conformance.store.fixture import view
 

@@ -13,7 +13,6 @@ from redis_kit import open_redis, raw
 from coterie import App
 from coterie.engines.redis.config import RedisConfig
 from coterie.engines.redis.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import (
     InvalidConfiguration,
     Outcome,
@@ -25,6 +24,7 @@ from coterie.errors import (
 from coterie.node import Node, NodeConfig
 from coterie.ports.guarantees import Durability
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 from coterie.testing.lab.network import reserve_port
 

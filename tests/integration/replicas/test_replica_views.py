@@ -24,15 +24,21 @@ from coterie import (
     Register,
     Unavailable,
 )
-from coterie.admin import diagnosis, replicas
-from coterie.admin.cluster import TIMEOUT_S
-from coterie.admin.doctor import doctor
-from coterie.admin.replicas import MapHealth, Replication, compare_replicas, forget_replica, replication
-from coterie.context import CURRENT
+from coterie.gateway.admin import diagnosis, replicas
+from coterie.gateway.admin.cluster import TIMEOUT_S
+from coterie.gateway.admin.doctor import doctor
+from coterie.gateway.admin.replicas import (
+    MapHealth,
+    Replication,
+    compare_replicas,
+    forget_replica,
+    replication,
+)
+from coterie.kernel.tenancy import as_tenant
 from coterie.node import Node, connect
-from coterie.replication import inspection
-from coterie.replication.block import ReplicationBlock
-from coterie.runtime.tenancy import as_tenant
+from coterie.ports.context import CURRENT
+from coterie.state.merged import inspection
+from coterie.state.merged.block import ReplicationBlock
 from coterie.testing import Cluster
 
 app = App("shop")

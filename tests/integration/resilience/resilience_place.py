@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from coterie import App
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.calls.services import ServiceBlock
 from coterie.node import Connection, NodeConfig, Ports, connect
-from coterie.services import ServiceBlock
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
 
 __all__ = ["calling", "counted", "eventually"]

@@ -9,9 +9,9 @@ import pytest
 from resilience_place import calling, eventually
 
 from coterie import App, Outcome, Overloaded, Policy, limit
+from coterie.calls.resilience import Limiter, QueueConfig
 from coterie.errors import DeadlineExceeded
 from coterie.node import Node, resolve
-from coterie.resilience import Limiter, QueueConfig
 from coterie.testing import Cluster
 
 

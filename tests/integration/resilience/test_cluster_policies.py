@@ -23,10 +23,7 @@ from coterie import (
     idempotent,
     policy,
 )
-from coterie.context import current
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, RemoteError
-from coterie.membership import MemberDirectory
-from coterie.resilience import (
+from coterie.calls.resilience import (
     BreakerConfig,
     ConsistentHash,
     PolicyEvent,
@@ -35,6 +32,9 @@ from coterie.resilience import (
     RetryBudgetConfig,
     RoundRobin,
 )
+from coterie.errors import DeadlineExceeded, InvalidConfiguration, RemoteError
+from coterie.kernel.membership import MemberDirectory
+from coterie.ports.context import current
 from coterie.testing import Cluster
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)

@@ -22,11 +22,11 @@ from coterie import (
     idempotency_key,
     idempotent,
 )
-from coterie.context import current
+from coterie.calls.resilience import RetryBudgetConfig
+from coterie.calls.resilience.keys import check_key
+from coterie.calls.services import ServiceBlock, describe
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
-from coterie.resilience import RetryBudgetConfig
-from coterie.resilience.keys import check_key
-from coterie.services import ServiceBlock, describe
+from coterie.ports.context import current
 from coterie.testing import Cluster
 
 POLICY = Policy(retry=Retry(attempts=20, base_s=0.001, longest_s=0.01, budget=RetryBudgetConfig(burst=1000)))

@@ -20,8 +20,8 @@ from coterie import (
     deadline,
     idempotency_key,
 )
-from coterie.context import Call
-from coterie.resilience import Guard
+from coterie.calls.resilience import Guard
+from coterie.ports.context import Call
 from coterie.testing import Cluster
 
 

@@ -13,15 +13,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App, InvalidArgument, Outcome, RateLimited, Unavailable
-from coterie.context import CURRENT
+from coterie.calls.resilience import Rate, RateBinding, RateLimit
+from coterie.calls.resilience.rate import grant
+from coterie.calls.services import ErrorRegistry
 from coterie.engines.memory.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, NotRunning
 from coterie.gateway.problems import problem_of
+from coterie.ports.context import CURRENT
 from coterie.ports.store import Store
-from coterie.resilience import Rate, RateBinding, RateLimit
-from coterie.resilience.rate import grant
-from coterie.services import ErrorRegistry
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import Cluster
 
 RATE = Rate(rate=10, per=1.0, burst=8)

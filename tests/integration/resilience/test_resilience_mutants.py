@@ -15,15 +15,15 @@ import test_idempotency as idempotency
 import test_server_limits as server_limits
 import test_who_takes_calls as who_takes_calls
 
+from coterie.calls.resilience import AdmissionQueue, Ejection, Limiter, Retry, RetryBudget
+from coterie.calls.services import Dispatcher, MethodSpec
+from coterie.calls.services.binding import ServiceBinding
+from coterie.calls.services.dispatch import Hosted
+from coterie.calls.services.ledger import ReplyLedger, _encode, _Record
+from coterie.calls.services.remote import Pending, Remote
 from coterie.errors import CoterieError
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put
-from coterie.resilience import AdmissionQueue, Ejection, Limiter, Retry, RetryBudget
-from coterie.services import Dispatcher, MethodSpec
-from coterie.services.binding import ServiceBinding
-from coterie.services.dispatch import Hosted
-from coterie.services.ledger import ReplyLedger, _encode, _Record
-from coterie.services.remote import Pending, Remote
 
 Replacements = Mapping[tuple[type, str], Any]
 

@@ -9,9 +9,9 @@ import pytest
 from resilience_place import calling, eventually
 
 from coterie import App, Outcome, Overloaded, Policy, Retry, priority
-from coterie.context import current
+from coterie.calls.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
 from coterie.errors import InvalidConfiguration
-from coterie.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
+from coterie.ports.context import current
 from coterie.testing import Cluster
 
 PATIENT = Policy(retry=Retry(attempts=50, base_s=0.01, longest_s=0.05, budget=RetryBudgetConfig(burst=1000)))

@@ -9,10 +9,10 @@ import pytest
 from resilience_place import calling, eventually
 
 from coterie import App
-from coterie.context import current
+from coterie.calls.resilience import Balancer, LeastRequests, Local, Weighted
 from coterie.errors import InvalidConfiguration
 from coterie.node import NodeConfig
-from coterie.resilience import Balancer, LeastRequests, Local, Weighted
+from coterie.ports.context import current
 from coterie.testing import Cluster
 
 

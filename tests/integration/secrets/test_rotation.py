@@ -11,13 +11,13 @@ import httpx
 import pytest
 
 from coterie import App, CoterieError
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import PermissionDenied
+from coterie.kernel.secrets import Secret
+from coterie.kernel.settings.config import resolve
 from coterie.node import Node, NodeConfig
 from coterie.node.engines import open_engine
 from coterie.ports.log import Record
-from coterie.runtime.config import resolve
-from coterie.runtime.secrets import Secret
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
 OLD, NEW = (f"cluster1_{digit * 64}" for digit in "01")

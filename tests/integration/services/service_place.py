@@ -7,15 +7,8 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar, cast
 
-from coterie.context import CURRENT, Call, Metadata
-from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemEntropy
-from coterie.engines.tcp import TcpWire
-from coterie.membership import Endpoint
-from coterie.ports.wire import Handlers, Listener, Wire
-from coterie.resilience import Policy
-from coterie.runtime import Channels
-from coterie.services import (
+from coterie.calls.resilience import Policy
+from coterie.calls.services import (
     Dispatcher,
     ErrorRegistry,
     Plans,
@@ -24,6 +17,13 @@ from coterie.services import (
     describe,
     make_client,
 )
+from coterie.engines.memory.network import MemoryNetwork
+from coterie.engines.tcp import TcpWire
+from coterie.kernel import Channels
+from coterie.kernel.membership import Endpoint
+from coterie.ports.context import CURRENT, Call, Metadata
+from coterie.ports.system import SystemEntropy
+from coterie.ports.wire import Handlers, Listener, Wire
 
 __all__ = ["PLACES", "Directory", "Place", "eventually", "open_place"]
 

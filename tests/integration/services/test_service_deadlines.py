@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from service_place import PLACES, Place, eventually, open_place
 
-from coterie.context import Metadata, current
 from coterie.errors import DeadlineExceeded, Outcome, RemoteError, Unavailable
+from coterie.ports.context import Metadata, current
 
 
 class Worker:

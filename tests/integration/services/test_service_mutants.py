@@ -17,16 +17,16 @@ import test_service_types as types
 import test_service_versions as versions
 from service_place import Place, open_place
 
+from coterie.calls.services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBinding, dispatch
+from coterie.calls.services.remote import Pending, Remote
+from coterie.calls.services.routing import Peer, Router
+from coterie.calls.services.spec import names_in
 from coterie.engines.common.answering import ServedCall
 from coterie.engines.memory.calls import MemoryCall
 from coterie.engines.memory.wire import MemoryListener
 from coterie.engines.tcp.listener import AcceptedConnection
 from coterie.errors import CoterieError, InvalidArgument, Unavailable
 from coterie.ports.wire import Failure
-from coterie.services import Dispatcher, ErrorRegistry, MethodSpec, ServiceBinding, dispatch
-from coterie.services.remote import Pending, Remote
-from coterie.services.routing import Peer, Router
-from coterie.services.spec import names_in
 
 CAUGHT = (
     asyncio.CancelledError,

@@ -13,6 +13,7 @@ import pytest
 from service_place import Place, eventually, open_place
 
 from coterie import Replicated, quorum
+from coterie.calls.services import idempotent
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,
@@ -21,7 +22,6 @@ from coterie.errors import (
     Outcome,
     Unavailable,
 )
-from coterie.services import idempotent
 
 
 class Stale(Exception):

@@ -10,9 +10,9 @@ from typing import Any, cast
 import pytest
 from service_place import PLACES, Place, eventually, open_place
 
-from coterie.context import current
+from coterie.calls.resilience import Breaker, BreakerState, idempotency_key
 from coterie.errors import DeadlineExceeded, InvalidArgument, Outcome, Unavailable
-from coterie.resilience import Breaker, BreakerState, idempotency_key
+from coterie.ports.context import current
 
 
 class Broken(Exception):

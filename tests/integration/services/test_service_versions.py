@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from service_place import Place
 
+from coterie.calls.services import describe, quorum
 from coterie.errors import InvalidArgument, NotFound, Outcome
-from coterie.services import describe, quorum
 
 
 class Kind(enum.Enum):

@@ -16,7 +16,7 @@ import pytest
 from split_shop import Shop, app, credit, orders, place
 
 from coterie import App, DeadlineExceeded, Unavailable, idempotency_key
-from coterie.admin.splits import find_split, splits
+from coterie.gateway.admin.splits import find_split, splits
 from coterie.node import Node, NodeConfig, connect
 from coterie.testing import lab
 

@@ -18,10 +18,10 @@ from typing import Any
 
 from coterie.engines.sqlite.config import SqliteConfig
 from coterie.engines.sqlite.engine import SqliteEngine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
 from coterie.ports.log import Record
 from coterie.ports.store import Check, Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 __all__ = ["Failure", "Process", "processes"]
 

@@ -18,10 +18,10 @@ from coterie.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie.engines.sqlite.follower import Follower
 from coterie.engines.sqlite.notifier import Notifier
 from coterie.engines.sqlite.operations import DoCommit, Expire
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidArgument, LeaseLost, NotFound, TooLarge, Unavailable
 from coterie.ports.log import Record
 from coterie.ports.store import Check, Commit, Fence, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 pytestmark = pytest.mark.slow("src/coterie/engines/sqlite")
 

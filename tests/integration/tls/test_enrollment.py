@@ -15,12 +15,12 @@ import pytest
 from msgspec.structs import replace
 
 from coterie import App
-from coterie.admin.doctor import doctor
 from coterie.cli import main
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidArgument, InvalidConfiguration, PermissionDenied, Unavailable
+from coterie.gateway.admin.doctor import doctor
 from coterie.node import Node, NodeConfig
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.security.pki import enrollment
 from coterie.security.pki.authority import Authority, JoinToken
 from coterie.security.pki.certificates import Root, parse_pem

@@ -15,12 +15,12 @@ from nats.js.api import ConsumerConfig
 
 from coterie import App, Transaction
 from coterie.engines.nats.external import open_topic
-from coterie.engines.system import SystemEntropy
 from coterie.errors import InvalidConfiguration, NotFound
+from coterie.events import CloudEvents, Raw
 from coterie.ports.log import Record
 from coterie.ports.queue import Message
+from coterie.ports.system import SystemEntropy
 from coterie.testing import Cluster, lab
-from coterie.topics import CloudEvents, Raw
 
 
 @dataclass(frozen=True)

@@ -31,14 +31,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie import App
+from coterie.calls.resilience import Retry
 from coterie.engines import find_engine
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
+from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
+from coterie.events.formats import when_ready
 from coterie.ports.external import as_bytes, as_text
 from coterie.ports.log import Record
-from coterie.resilience import Retry
 from coterie.testing import Cluster
-from coterie.topics import Avro, CloudEvents, Format, Protobuf, Raw, Topic
-from coterie.topics.formats import when_ready
 
 
 class Registry(HTTPServer):

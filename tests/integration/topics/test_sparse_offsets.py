@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from coterie import App
+from coterie.events.facts import facts_of, with_rates
+from coterie.events.rewinding import plan_rewind, rewind
 from coterie.testing import Cluster, lab
-from coterie.topics.facts import facts_of, with_rates
-from coterie.topics.rewinding import plan_rewind, rewind
 
 
 async def test_counts_and_readers_on_nats() -> None:

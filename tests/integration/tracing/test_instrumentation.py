@@ -10,7 +10,7 @@ import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, finished, outline, shop
 
 from coterie import App
-from coterie.runtime import NodeConfig
+from coterie.kernel import NodeConfig
 from coterie.testing import lab
 
 
@@ -20,7 +20,7 @@ def exported(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     from opentelemetry.sdk.trace import TracerProvider, export, sampling
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-    from coterie.telemetry.otel import LinkBased
+    from coterie.kernel.telemetry.otel import LinkBased
 
     provider, exporter = (
         TracerProvider(sampling.ParentBased(LinkBased(sampling.ALWAYS_OFF))),

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, Collector, counted, finished, outline, plain, shop, until
 
-from coterie.telemetry import otlp
-from coterie.telemetry.spans import Link, SpanData, SpanEvent
+from coterie.kernel.telemetry import otlp
+from coterie.kernel.telemetry.spans import Link, SpanData, SpanEvent
 
 DROPPED = "coterie_spans_dropped_total"
 
@@ -99,7 +99,7 @@ async def test_spans_for_a_collector_that_is_away_are_counted_and_stay_on_the_no
 def test_the_quick_encoding_equals_that_of_the_sdk_which_takes_over_if_its_client_changes(
     collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from coterie.telemetry.otlp_spans import SpanSender
+    from coterie.kernel.telemetry.otlp_spans import SpanSender
 
     extras = (
         {},

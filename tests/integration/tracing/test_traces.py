@@ -11,9 +11,9 @@ import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, counted, finished, outline, shop, tracer_of, until
 
 from coterie import App, NotFound, Overloaded, Retry, Transaction, step
-from coterie.admin.traces import trace, traces
-from coterie.context import trace_ids
-from coterie.telemetry.tracing import span
+from coterie.gateway.admin.traces import trace, traces
+from coterie.kernel.telemetry.tracing import span
+from coterie.ports.context import trace_ids
 from coterie.testing import Cluster
 
 TEA = {"sku": "tea"}

@@ -13,12 +13,12 @@ from typing import Any
 import httpx
 
 from coterie import App, Transaction, step
-from coterie.admin.cluster import members_of
-from coterie.admin.traces import Trace, trace
-from coterie.context import CURRENT, trace_ids
+from coterie.gateway.admin.cluster import members_of
+from coterie.gateway.admin.traces import Trace, trace
+from coterie.kernel import NodeConfig
+from coterie.kernel.telemetry.tracing import Tracer
 from coterie.node import Node
-from coterie.runtime import NodeConfig
-from coterie.telemetry.tracing import Tracer
+from coterie.ports.context import CURRENT, trace_ids
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 SAMPLED = f"00-{TRACE}-{SPAN}-01"

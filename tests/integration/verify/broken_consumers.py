@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from coterie.events import checkpoints
+from coterie.events.progress import Cursor
 from coterie.testing.verify.systems.node import app
-from coterie.topics import checkpoints
-from coterie.topics.progress import Cursor
 
 __all__ = ["app"]
 

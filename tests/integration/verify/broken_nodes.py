@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from coterie.testing.verify.systems.node import app
-from coterie.workflows import Runner
-from coterie.workflows.run import Run
+from coterie.work.workflows import Runner
+from coterie.work.workflows.run import Run
 
 sys.path.append(str(Path(__file__).parents[2] / "simulation" / "workflows"))
 

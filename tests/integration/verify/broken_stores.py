@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie.engines.memory.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Outcome, Unavailable
 from coterie.ports import Engine, Log, Store
 from coterie.ports.log import Record, Segment
 from coterie.ports.store import Commit, Entry, Page
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.verify import System
 
 __all__ = ["BROKEN", "BrokenSystem"]

@@ -57,7 +57,7 @@ async def test_an_engine_keeps_its_promises(
 
 async def test_a_running_engine_is_left_as_it_was(tmp_path: Path) -> None:
     from coterie.engines.redis.engine import open_engine
-    from coterie.engines.system import SystemClock, SystemEntropy
+    from coterie.ports.system import SystemClock, SystemEntropy
     from coterie.testing import lab
 
     async with lab.start("redis") as cluster:

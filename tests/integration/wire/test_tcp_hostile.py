@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from wire_tools import Raw, Wires, call, eventually, framed, packed
 
-from coterie.codec.frames import PREFIX
 from coterie.engines.common.calls import (
     Cancel,
     Credit,
@@ -36,6 +35,7 @@ from coterie.engines.tcp.messages import (
     encode,
 )
 from coterie.errors import TooLarge, Unavailable
+from coterie.ports.codec.frames import PREFIX
 
 KEY = "a key of some length"
 ONE = b"\x01"

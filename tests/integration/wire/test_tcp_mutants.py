@@ -19,7 +19,6 @@ import test_tcp_peers as peers
 import test_tcp_tls as tls
 from wire_tools import Pki, Wires, call, open_wires
 
-from coterie.codec.frames import FrameSplitter
 from coterie.engines.common.answering import ServedCall
 from coterie.engines.tcp import _handshake, connection
 from coterie.engines.tcp.channel import TcpChannel
@@ -27,6 +26,7 @@ from coterie.engines.tcp.config import Address, WireConfig
 from coterie.engines.tcp.connection import TcpConnection
 from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
 from coterie.errors import CoterieError
+from coterie.ports.codec.frames import FrameSplitter
 from coterie.security.pki.credentials import NodeCredentials
 
 CAUGHT = (AssertionError, pytest.fail.Exception, CoterieError, TimeoutError)

@@ -68,7 +68,7 @@ def test_the_configuration_of_openssl_decides(tmp_path: Path, groups: str, quick
     file = tmp_path / "openssl.cnf"
     file.write_text(f"openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nGroups={groups}\n")
     program = """
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.security.pki.credentials import KeyCredentials
 made = KeyCredentials("cluster1_" + "1" * 64, "shop", "a", clock=SystemClock(), entropy=SystemEntropy())
 print(made.contexts().resuming is not None)

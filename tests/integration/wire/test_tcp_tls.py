@@ -15,10 +15,10 @@ import pytest
 from wire_tools import Pki, Wires, call, eventually, foreign_pki, from_key, packed
 
 from coterie.engines.common.calls import ReceivedRequest, Reply
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import tls
 from coterie.engines.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Channel
 from coterie.security.pki.credentials import FileCredentials
 

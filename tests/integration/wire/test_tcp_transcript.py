@@ -15,10 +15,10 @@ import msgspec
 import pytest
 from wire_tools import Wires, packed
 
-from coterie.codec.frames import PREFIX
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import messages
 from coterie.engines.tcp.config import WireConfig
+from coterie.ports.codec.frames import PREFIX
+from coterie.ports.system import SystemEntropy
 
 PAGE = Path(__file__).parents[3] / "docs" / "wire-format.md"
 

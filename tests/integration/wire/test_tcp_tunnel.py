@@ -10,14 +10,14 @@ from msgspec.msgpack import decode, encode
 from test_tcp_tls import HELLO, KEY, refused
 from wire_tools import Pki, Wires, call, eventually, from_key
 
-from coterie.codec.frames import PREFIX
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import messages
 from coterie.engines.tcp.tunnel import Tunnels
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie.node import NodeConfig
 from coterie.ports import Wire
+from coterie.ports.codec.frames import PREFIX
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 
 

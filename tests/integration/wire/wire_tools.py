@@ -13,11 +13,11 @@ from typing import Any, Self
 
 import msgspec
 
-from coterie.codec.frames import PREFIX, FrameSplitter
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.engines.tcp._handshake import CallerHandshake
 from coterie.engines.tcp.messages import Message, Welcome, decode, encode
+from coterie.ports.codec.frames import PREFIX, FrameSplitter
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Channel, Handlers, Request
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials, KeyCredentials

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.coordination.cron import Cron, Every, due
 from coterie.errors import InvalidConfiguration
+from coterie.work.schedules.cron import Cron, Every, due
 
 BERLIN, NEW_YORK, LORD_HOWE, BEIRUT = (
     "Europe/Berlin",

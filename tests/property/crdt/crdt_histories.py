@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from coterie import crdt
-from coterie.crdt import EMPTY, Delta, Entries, VersionVector
+from coterie.state import crdt
+from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector
 
 
 class Inner(crdt.Record):

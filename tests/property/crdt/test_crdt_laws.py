@@ -16,10 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from mutation import fails_with_mutant
 
-from coterie import crdt
-from coterie.crdt import Counter, Delta, Entries, VersionVector, documents, sequences, tree
-from coterie.crdt.entries import Draft
 from coterie.errors import CorruptData
+from coterie.state import crdt
+from coterie.state.crdt import Counter, Delta, Entries, VersionVector, documents, sequences, tree
+from coterie.state.crdt.entries import Draft
 
 STEPS = st.lists(
     st.sampled_from(list(itertools.product(ACTIONS, range(3), range(100)))), min_size=10, max_size=50
@@ -31,7 +31,7 @@ State = tuple[Entries, VersionVector]
 def small_limits() -> Any:
     """Make short histories split tree nodes, write snapshots and cut history."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coterie.crdt.entries._MAX_LISTED", 1)
+        patch.setattr("coterie.state.crdt.entries._MAX_LISTED", 1)
         patch.setattr(tree, "WIDTH", 4)
         patch.setattr(documents, "MIN_UPDATE_BYTES", 0)
         patch.setattr(documents, "worth_truncating", lambda history, content: True)

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import count
 
-from coterie.detection import DetectionConfig, Gossip, Known, Send, State
+from coterie.kernel.detection import DetectionConfig, Gossip, Known, Send, State
 
 __all__ = ["Network", "name"]
 

@@ -6,8 +6,8 @@ from itertools import islice, permutations
 
 from gossip_network import Network, name
 
-from coterie.detection import DetectionConfig, Gossip, Known, State
-from coterie.detection.messages import Heartbeat, Rumor
+from coterie.kernel.detection import DetectionConfig, Gossip, Known, State
+from coterie.kernel.detection.messages import Heartbeat, Rumor
 
 __all__ = [
     "a_cut_link_is_no_death",

@@ -18,8 +18,8 @@ from gossip_scenarios import (
 )
 from msgspec.structs import replace
 
-from coterie.detection import DetectionConfig, Gossip, State
-from coterie.detection.messages import Rumor
+from coterie.kernel.detection import DetectionConfig, Gossip, State
+from coterie.kernel.detection.messages import Rumor
 
 CONFIG = DetectionConfig()
 

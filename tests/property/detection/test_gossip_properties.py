@@ -19,8 +19,8 @@ from gossip_scenarios import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.detection import DetectionConfig, Gossip, Known, State
-from coterie.detection.messages import Rumor
+from coterie.kernel.detection import DetectionConfig, Gossip, Known, State
+from coterie.kernel.detection.messages import Rumor
 
 CONFIG = DetectionConfig()
 rumors = st.builds(

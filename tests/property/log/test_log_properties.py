@@ -10,9 +10,9 @@ from hypothesis.stateful import run_state_machine_as_test
 from log_machine import SETTINGS, LogMachine
 
 from coterie.engines.memory.log import MemoryLog
-from coterie.engines.system import SystemClock
 from coterie.ports import Log
 from coterie.ports.log import Record, Segment
+from coterie.ports.system import SystemClock
 
 
 class MemoryMachine(LogMachine):

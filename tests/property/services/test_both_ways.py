@@ -19,8 +19,8 @@ import pydantic
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from coterie.calls.services import describe
 from coterie.errors import CoterieError, InvalidConfiguration, RemoteError
-from coterie.services import describe
 
 sys.path.append(str(Path(__file__).parents[2] / "integration" / "services"))
 from service_place import open_place

@@ -12,9 +12,9 @@ from hypothesis.stateful import run_state_machine_as_test
 from store_machine import SETTINGS, StoreMachine
 
 from coterie.engines import all_engines, keeps_state
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node import open_engine
 from coterie.ports import Engine, Store
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
 SERVERS = [next(iter(engine.servers)) for engine in all_engines() if engine.servers and keeps_state(engine)]

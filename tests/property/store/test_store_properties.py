@@ -9,9 +9,9 @@ from hypothesis.stateful import rule, run_state_machine_as_test
 from store_machine import SETTINGS, StoreMachine
 
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock
 from coterie.ports import Store
 from coterie.ports.store import Batch, Change, Commit, Entry
+from coterie.ports.system import SystemClock
 
 
 class ManualClock(SystemClock):

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.codec.frames import PREFIX, FrameSplitter
 from coterie.errors import ProtocolError
+from coterie.ports.codec.frames import PREFIX, FrameSplitter
 
 LIMIT = 40_000
 frames = st.lists(

@@ -16,15 +16,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.codec.frames import PREFIX, FrameSplitter
 from coterie.engines.common.steps import Steps
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import WireConfig
 from coterie.engines.tcp._handshake import CallerHandshake, ListenerHandshake
 from coterie.engines.tcp.channel import CallingConnection, TcpChannel
 from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
 from coterie.engines.tcp.messages import decode, encode
 from coterie.errors import CoterieError
+from coterie.ports.codec.frames import PREFIX, FrameSplitter
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Handlers
 from coterie.security.pki.credentials import KeyCredentials
 

@@ -10,12 +10,12 @@ import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coterie.codec.frames import PREFIX
-from coterie.context import Metadata
 from coterie.engines.common import calls
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import TcpWire
 from coterie.engines.tcp import messages as m
+from coterie.ports.codec.frames import PREFIX
+from coterie.ports.context import Metadata
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Handlers, Request
 
 ids = st.one_of(st.integers(0, 3), st.integers(0, 2**64 - 1))

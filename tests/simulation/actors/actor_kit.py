@@ -8,11 +8,11 @@ from typing import Any
 from virtual import FaultyCluster, simulate, until
 
 from coterie import Actor, App, reentrant
-from coterie.actors.block import ActorBlock
-from coterie.actors.host import Host
-from coterie.actors.records import PARTITIONS, partition_of
-from coterie.context import CURRENT
 from coterie.node import Node
+from coterie.ports.context import CURRENT
+from coterie.work.actors.block import ActorBlock
+from coterie.work.actors.host import Host
+from coterie.work.actors.records import PARTITIONS, partition_of
 
 
 class Refused(Exception):

@@ -10,12 +10,12 @@ from test_actor_messages import outcomes
 from virtual import Fault
 
 from coterie import Actor, App, CoterieError, Outcome, Unavailable, deadline, step
-from coterie.actors.activation import Activation
-from coterie.actors.client import ActorRemote
-from coterie.actors.host import Partition
-from coterie.actors.records import partition_of
-from coterie.actors.saving import Saver
-from coterie.sharding.groups import Ownership
+from coterie.kernel.partitions.groups import Ownership
+from coterie.work.actors.activation import Activation
+from coterie.work.actors.client import ActorRemote
+from coterie.work.actors.host import Partition
+from coterie.work.actors.records import partition_of
+from coterie.work.actors.saving import Saver
 
 COMMITS = 8
 """The intent, a step, the other actor and this one: for the message, and again for its reminder."""

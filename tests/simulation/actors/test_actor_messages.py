@@ -26,13 +26,13 @@ from coterie import (
     deadline,
     idempotency_key,
 )
-from coterie.actors import reminders as scheduling
-from coterie.admin import actors as admin
-from coterie.admin.doctor import doctor
-from coterie.admin.maps import delete_entry, put_entry
+from coterie.calls.services import ServiceBlock
 from coterie.errors import InvalidConfiguration, TooLarge
-from coterie.runtime import read_all
-from coterie.services import ServiceBlock
+from coterie.gateway.admin import actors as admin
+from coterie.gateway.admin.doctor import doctor
+from coterie.gateway.admin.maps import delete_entry, put_entry
+from coterie.kernel import read_all
+from coterie.work.actors import reminders as scheduling
 
 
 async def outcomes(*calls: Any) -> list[Any]:

@@ -23,12 +23,12 @@ from coterie import (
     idempotent,
     step,
 )
-from coterie.actors.activation import Activation
-from coterie.actors.recovery import Intent, unfinished_turn
-from coterie.actors.reminders import Reminders
-from coterie.actors.turns import Turn
-from coterie.admin import actors as admin
-from coterie.context import current
+from coterie.gateway.admin import actors as admin
+from coterie.ports.context import current
+from coterie.work.actors.activation import Activation
+from coterie.work.actors.recovery import Intent, unfinished_turn
+from coterie.work.actors.reminders import Reminders
+from coterie.work.actors.turns import Turn
 
 ROUTES = ["actor", "map", "topic", "service", "workflow"]
 

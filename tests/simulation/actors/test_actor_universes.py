@@ -31,8 +31,8 @@ Saver._commit = overwrite
 }
 PROGRAM = """
 from mutation import mutate
-from coterie.actors.activation import Activation, Saver
-from coterie.actors.block import ActorRemote, Host
+from coterie.work.actors.activation import Activation, Saver
+from coterie.work.actors.block import ActorRemote, Host
 if not hasattr(Host, "mutated"):
     Host.mutated = exec({!r})
 """

@@ -10,9 +10,9 @@ from mutation import fails_with_mutant
 from test_actor_messages import outcomes
 
 from coterie import Actor, App, NotFound, Outcome
-from coterie.actors.host import Host
-from coterie.admin.actors import reminders
-from coterie.sharding.groups import Groups
+from coterie.gateway.admin.actors import reminders
+from coterie.kernel.partitions.groups import Groups
+from coterie.work.actors.host import Host
 
 
 @dataclass

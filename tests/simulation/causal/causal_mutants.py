@@ -7,18 +7,18 @@ from typing import Any, NamedTuple
 
 from mutation import mutate
 
-from coterie.crdt import merge
-from coterie.replication.access import Access
-from coterie.replication.causal import CausalAccess
-from coterie.replication.frontier import Frontier
-from coterie.replication.history import History
-from coterie.replication.local import LocalReplica
-from coterie.runtime.session_calls import SessionChannel
+from coterie.events.handling import Handler
+from coterie.events.topic import Topic
+from coterie.kernel.sessions.calls import SessionChannel
+from coterie.state.crdt import merge
+from coterie.state.merged.access import Access
+from coterie.state.merged.causal import CausalAccess
+from coterie.state.merged.frontier import Frontier
+from coterie.state.merged.history import History
+from coterie.state.merged.local import LocalReplica
 from coterie.testing.history.checkers.causal import GUARANTEES
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
-from coterie.topics.handling import Handler
-from coterie.topics.topic import Topic
 
 WANDERERS = Trial(app="wanderers:app", duration_s=1.5, intensity=40)
 """The settings of the 10,000 universes in docs/causal-maps.md, so the mutants show what that run can find."""

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from causal_mutants import COURIERS, MUTANTS, WANDERERS
 
-from coterie.crdt import EMPTY, Entries, VersionVector
+from coterie.state.crdt import EMPTY, Entries, VersionVector
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.evidence import Noted

@@ -25,8 +25,8 @@ from coterie import (
     RemoveWinsSet,
     deadline,
 )
-from coterie.replication import block, frontier, journal, log, maps, roster, storage, sync
-from coterie.replication.messenger import Messenger
+from coterie.state.merged import block, frontier, journal, log, maps, roster, storage, sync
+from coterie.state.merged.messenger import Messenger
 
 app = App("wanderers")
 vars(maps)["PARTITIONS"] = roster.PARTITIONS = 4  # There are only two keys.

@@ -21,11 +21,11 @@ from lock_scenarios import (
 )
 from msgspec.structs import replace
 
-from coterie.coordination import LeaderFunction, Lease, queueing
-from coterie.coordination.lock_machine import Granted, Removed, Waiting
 from coterie.errors import CoterieError
+from coterie.kernel import Operations
 from coterie.ports.store import Check
-from coterie.runtime import Operations
+from coterie.state.coordination import LeaderFunction, Lease, queueing
+from coterie.state.coordination.lock_machine import Granted, Removed, Waiting
 
 __all__ = ["MUTANTS"]
 

@@ -27,8 +27,8 @@ from typing import Any
 import leader_mutants
 
 from coterie import App
-from coterie.context import current
-from coterie.coordination import Election, Lease
+from coterie.ports.context import current
+from coterie.state.coordination import Election, Lease
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

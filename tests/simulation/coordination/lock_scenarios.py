@@ -20,10 +20,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coterie import App, CoterieError
-from coterie.coordination import Lease, Lock, queueing
-from coterie.coordination.lock_machine import Granted, Removed, Waiting
+from coterie.kernel import StoreLease
 from coterie.ports.store import Check, Commit
-from coterie.runtime import StoreLease
+from coterie.state.coordination import Lease, Lock, queueing
+from coterie.state.coordination.lock_machine import Granted, Removed, Waiting
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn

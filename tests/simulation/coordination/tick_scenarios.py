@@ -13,21 +13,14 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from coterie.context import CURRENT, Call
-from coterie.coordination import (
-    Coordination,
-    Cron,
-    Job,
-    JobPolicy,
-    JobRunner,
-    Tick,
-    schedule,
-    schedule_machine,
-)
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit
+from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.state.coordination import Coordination, Cron, Job, JobPolicy, JobRunner, Tick
 from coterie.testing.simulation import Violation, World
+from coterie.work.schedules import machine as schedule_machine
+from coterie.work.schedules import schedule
 
 DAY_S = 86400.0
 

@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 
 from coterie import App, Counter, Record, RemoveWinsSet, Text
-from coterie.context import CURRENT
-from coterie.engines.system import SystemClock
+from coterie.kernel import NodeConfig
 from coterie.node import Node, connect
-from coterie.replication.block import ReplicationBlock
-from coterie.runtime import NodeConfig
+from coterie.ports.context import CURRENT
+from coterie.ports.system import SystemClock
+from coterie.state.merged.block import ReplicationBlock
 from coterie.testing import Cluster
 
 

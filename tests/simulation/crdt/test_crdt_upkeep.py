@@ -17,26 +17,27 @@ from crdt_nodes import Clashing, New, Nodes, Old
 from mutation import fails_with_mutant
 from simulation.topics.virtual import simulate, until
 
-from coterie import AddWinsSet, Counter, Register, RemoveWinsSet, crdt
-from coterie.app.compatibility import Verdict, compare
+from coterie import AddWinsSet, Counter, Register, RemoveWinsSet
 from coterie.errors import InvalidConfiguration
 from coterie.node import Node
-from coterie.replication import garbage, schema
-from coterie.replication.block import ReplicationBlock
-from coterie.replication.directories import Orphans
-from coterie.replication.garbage import Collector
-from coterie.replication.quarantine import Quarantine
-from coterie.replication.remote import RemoteReplica
-from coterie.replication.roster import Roster
-from coterie.replication.skew import CheckedClock
-from coterie.replication.sync import Push, Request, Synchronizer
+from coterie.node.compatibility import Verdict, compare
+from coterie.state import crdt
+from coterie.state.merged import garbage, schema
+from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged.directories import Orphans
+from coterie.state.merged.garbage import Collector
+from coterie.state.merged.quarantine import Quarantine
+from coterie.state.merged.remote import RemoteReplica
+from coterie.state.merged.roster import Roster
+from coterie.state.merged.skew import CheckedClock
+from coterie.state.merged.sync import Push, Request, Synchronizer
 
 YEAR_S = 365 * 86_400
 
 
 @pytest.fixture(autouse=True)
 def frequent_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.replication.block.COLLECT_S", 0.5)
+    monkeypatch.setattr("coterie.state.merged.block.COLLECT_S", 0.5)
 
 
 @pytest.mark.parametrize("options", [{}, {"replicas": 2}, {"consistency": "causal"}])

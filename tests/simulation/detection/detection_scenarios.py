@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from coterie import App, CoterieError, deadline
-from coterie.context import current
-from coterie.membership import MemberDirectory
+from coterie.kernel.membership import MemberDirectory
 from coterie.node import Connection, NodeConfig, NodeStatus, connect
+from coterie.ports.context import current
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn

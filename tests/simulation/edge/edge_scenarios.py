@@ -11,11 +11,11 @@ from functools import partial
 from mutation import mutate
 
 from coterie import AddWinsSet, App, CoterieError, Counter, Record
-from coterie.background import cancel_and_wait
-from coterie.context import CURRENT, Call
 from coterie.edge import Edge, copy, feeds
 from coterie.edge.disk import Disk
-from coterie.runtime import Block
+from coterie.kernel import Block
+from coterie.ports.background import cancel_and_wait
+from coterie.ports.context import CURRENT, Call
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import Watch, run_edge, run_node
 from coterie.testing.simulation.standin import StandIn

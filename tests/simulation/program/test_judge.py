@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from coterie import App, Transaction
-from coterie.context import CURRENT, Call
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
+from coterie.kernel import Operations
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Check, Commit, Entry, Fence, Put
-from coterie.runtime import Operations
-from coterie.state import MapBinding, Transactional, TransactionBinding
+from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.state.strong import MapBinding, Transactional, TransactionBinding
 from coterie.testing.simulation.program.judge import Broken, judge
 from coterie.testing.simulation.program.notebook import Notebook
 from coterie.testing.simulation.program.recording import RecordedStore

@@ -9,7 +9,7 @@ import random
 from contextlib import suppress
 
 from coterie import App, CoterieError, Counter, deadline
-from coterie.replication import block, maps, roster
+from coterie.state.merged import block, maps, roster
 
 app = App("quorums")
 vars(maps)["PARTITIONS"] = roster.PARTITIONS = 1

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from coterie import AddWinsSet, App, CoterieError, Counter, MergedMap
 from coterie.node import Node, NodeConfig
-from coterie.replication.block import ReplicationBlock
-from coterie.replication.storage import Storage
+from coterie.state.merged.block import ReplicationBlock
+from coterie.state.merged.storage import Storage
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import DATA, connected, open_ports
 from coterie.testing.simulation.standin import StandIn

@@ -14,17 +14,17 @@ from mutation import fails_with_mutant
 from replica_site import Site, add, carts, simulated, until
 
 from coterie import AlreadyExists, App, CoterieError, EncryptionKeys, Outcome, Register, Unavailable
-from coterie.crdt import EMPTY, VersionVector, delete
-from coterie.engines.system import SystemEntropy
 from coterie.errors import CorruptData, ProtocolError
-from coterie.replication import log as log_module
-from coterie.replication.journal import Journal
-from coterie.replication.log import Change, Mutator, ReplicaLog
-from coterie.replication.storage import Storage
-from coterie.replication.sync import Push, Reply, Request, Synchronizer
-from coterie.replication.table import Table, encode_rows
-from coterie.replication.transfer import Piece
+from coterie.ports.system import SystemEntropy
 from coterie.security.rekey import rekey
+from coterie.state.crdt import EMPTY, VersionVector, delete
+from coterie.state.merged import log as log_module
+from coterie.state.merged.journal import Journal
+from coterie.state.merged.log import Change, Mutator, ReplicaLog
+from coterie.state.merged.storage import Storage
+from coterie.state.merged.sync import Push, Reply, Request, Synchronizer
+from coterie.state.merged.table import Table, encode_rows
+from coterie.state.merged.transfer import Piece
 
 
 def adding(element: str) -> Mutator:

@@ -24,10 +24,10 @@ from coterie import (
     idempotent,
     step,
 )
-from coterie.replication import receipts
-from coterie.replication.once import Once
-from coterie.replication.storage import Storage
-from coterie.replication.sync import Synchronizer
+from coterie.state.merged import receipts
+from coterie.state.merged.once import Once
+from coterie.state.merged.storage import Storage
+from coterie.state.merged.sync import Synchronizer
 
 
 @pytest.mark.parametrize("layout", [{}, {"replicas": 2}, {"consistency": "causal"}], ids=str)

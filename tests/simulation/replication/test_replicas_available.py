@@ -8,7 +8,7 @@ import pytest
 from replica_site import Site, simulated
 
 from coterie import App, Counter
-from coterie.replication import maps, roster
+from coterie.state.merged import maps, roster
 
 KEYS = [f"k{number}" for number in range(8)]
 

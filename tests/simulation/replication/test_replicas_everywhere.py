@@ -32,12 +32,12 @@ from coterie import (
     as_tenant,
 )
 from coterie.errors import InvalidConfiguration, TooLarge
-from coterie.replication import journal, local, storage
-from coterie.replication.access import Access
-from coterie.replication.history import History
-from coterie.replication.local import LocalReplica
-from coterie.replication.remote import ReplicaServer
-from coterie.replication.sync import Synchronizer
+from coterie.state.merged import journal, local, storage
+from coterie.state.merged.access import Access
+from coterie.state.merged.history import History
+from coterie.state.merged.local import LocalReplica
+from coterie.state.merged.remote import ReplicaServer
+from coterie.state.merged.sync import Synchronizer
 
 
 @simulated

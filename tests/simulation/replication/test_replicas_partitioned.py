@@ -16,13 +16,13 @@ from mutation import fails_with_mutant
 from replica_site import Site, like, likes, simulated, spread, until
 
 from coterie import App, CoterieError, Counter, Outcome, Unavailable
-from coterie.replication import block, journal, storage
-from coterie.replication.access import Access
-from coterie.replication.local import LocalReplica
-from coterie.replication.log import ReplicaLog
-from coterie.replication.placement import Placement
-from coterie.replication.roster import ReplicaState
-from coterie.replication.sync import Synchronizer
+from coterie.state.merged import block, journal, storage
+from coterie.state.merged.access import Access
+from coterie.state.merged.local import LocalReplica
+from coterie.state.merged.log import ReplicaLog
+from coterie.state.merged.placement import Placement
+from coterie.state.merged.roster import ReplicaState
+from coterie.state.merged.sync import Synchronizer
 
 KEYS = [f"k{number:02}" for number in range(40)]
 ONCE = dict.fromkeys(KEYS, 1)

@@ -13,7 +13,7 @@ from replica_site import Site, simulated, until
 from test_replica_disks import fail_from
 
 from coterie import App, Counter, Record, RemoveWinsSet, Text
-from coterie.replication import backup
+from coterie.state.merged import backup
 
 pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt")
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from coterie import App, DeadlineExceeded, deadline
-from coterie.context import Call
-from coterie.resilience import remaining_s
-from coterie.services import ServiceBinding
+from coterie.calls.resilience import remaining_s
+from coterie.calls.services import ServiceBinding
+from coterie.ports.context import Call
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

@@ -12,10 +12,10 @@ import pytest
 from simulated_cluster import run_callers
 
 from coterie import App, CoterieError, Policy, Unavailable
-from coterie.context import current
-from coterie.resilience import EjectionConfig
-from coterie.resilience.balance import Target
-from coterie.resilience.ejection import Ejection
+from coterie.calls.resilience import EjectionConfig
+from coterie.calls.resilience.balance import Target
+from coterie.calls.resilience.ejection import Ejection
+from coterie.ports.context import current
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 

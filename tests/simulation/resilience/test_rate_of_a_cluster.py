@@ -11,9 +11,9 @@ import pytest
 from simulated_cluster import start_cluster
 
 from coterie import App, CoterieError, Policy
-from coterie.context import current
+from coterie.calls.resilience import shared_rate
+from coterie.ports.context import current
 from coterie.ports.store import Commit
-from coterie.resilience import shared_rate
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn

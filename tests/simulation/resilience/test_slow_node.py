@@ -10,9 +10,9 @@ import pytest
 from simulated_cluster import run_callers
 
 from coterie import App, Hedge, Overloaded, Policy, idempotent
-from coterie.context import current
-from coterie.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
-from coterie.services.routing import Router
+from coterie.calls.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
+from coterie.calls.services.routing import Router
+from coterie.ports.context import current
 from coterie.testing.simulation import ProcessFailed
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn

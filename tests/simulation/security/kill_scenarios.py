@@ -27,17 +27,17 @@ from coterie import (
     idempotent,
     principal,
 )
+from coterie.calls.services import ledger
 from coterie.engines.memory.watches import MemoryWatch
-from coterie.engines.system import SystemEntropy
+from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
 from coterie.ports.store import Batch
-from coterie.runtime import Runtime
+from coterie.ports.system import SystemEntropy
 from coterie.security.pki.authority import Authority, host_key
 from coterie.security.pki.certificates import public_keys
 from coterie.security.pki.credentials import write_private
 from coterie.security.pki.enrollment import Enrollment
 from coterie.security.rekey import _Rekeying, rekey
-from coterie.services import ledger
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn

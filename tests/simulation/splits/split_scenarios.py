@@ -18,16 +18,16 @@ from msgspec.structs import replace
 from mutation import mutate
 
 from coterie import App, CoterieError, Item, Outcome, Transaction, Unavailable
-from coterie.admin.splits import drain_database, find_split, rebalance_split
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import CorruptData
+from coterie.gateway.admin.splits import drain_database, find_split, rebalance_split
+from coterie.kernel import Runtime
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports.store import Batch
-from coterie.runtime import Runtime
-from coterie.state.splits import mover, reading, records
-from coterie.state.splits.block import SplitBlock
-from coterie.state.splits.mover import Mover
-from coterie.state.splits.partitions import Partitions
+from coterie.state.strong.splits import mover, reading, records
+from coterie.state.strong.splits.block import SplitBlock
+from coterie.state.strong.splits.mover import Mover
+from coterie.state.strong.splits.partitions import Partitions
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports
 from coterie.testing.simulation.program.scenario import Trial

@@ -12,15 +12,15 @@ from msgspec.structs import replace
 from mutation import mutate
 
 from coterie import App, Outcome, Transaction, Unavailable
-from coterie.admin.splits import find_split, rebalance_split
 from coterie.errors import InvalidConfiguration
+from coterie.gateway.admin.splits import find_split, rebalance_split
+from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
-from coterie.runtime import Runtime
-from coterie.state import layout
-from coterie.state.layout import Layout
-from coterie.state.splits import records
-from coterie.state.splits.block import SplitBlock
-from coterie.state.splits.routing import Routing
+from coterie.state.strong import layout
+from coterie.state.strong.layout import Layout
+from coterie.state.strong.splits import records
+from coterie.state.strong.splits.block import SplitBlock
+from coterie.state.strong.splits.routing import Routing
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports
 from coterie.testing.simulation.standin import StandIn

@@ -13,8 +13,8 @@ import pytest
 from strong_map_scenarios import Program, Universe, row, runtime
 
 from coterie import AlreadyExists, Conflict, CoterieError, EncryptionKeys, Transaction, Unavailable, as_tenant
-from coterie.admin.indexes import drop_index, indexes
-from coterie.membership import Member
+from coterie.gateway.admin.indexes import drop_index, indexes
+from coterie.kernel.membership import Member
 from coterie.ports.store import Commit, Put
 
 

@@ -23,15 +23,15 @@ from coterie import (
     idempotency_key,
     idempotent,
 )
-from coterie.admin.diagnosis import Facts, diagnose
-from coterie.admin.indexes import drop_index, duplicates, indexes, reindex
-from coterie.context import current
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.errors import CorruptData
+from coterie.gateway.admin.diagnosis import Facts, diagnose
+from coterie.gateway.admin.indexes import drop_index, duplicates, indexes, reindex
+from coterie.kernel.reading import read_all
+from coterie.ports.context import current
 from coterie.ports.store import Commit, Put
-from coterie.runtime.reading import read_all
 from coterie.security.rekey import rekey
-from coterie.state.catalog import Catalog
+from coterie.state.strong.catalog import Catalog
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn

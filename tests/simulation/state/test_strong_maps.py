@@ -26,10 +26,10 @@ from coterie import (
     acting_as,
     as_tenant,
 )
-from coterie.admin.maps import delete_entry, put_entry
 from coterie.errors import InvalidConfiguration, NotRunning, TooLarge, Unsupported
-from coterie.runtime.reading import read_all
-from coterie.state.catalog import Catalog
+from coterie.gateway.admin.maps import delete_entry, put_entry
+from coterie.kernel.reading import read_all
+from coterie.state.strong.catalog import Catalog
 from coterie.testing import Cluster
 from coterie.testing.simulation.world import run
 
@@ -346,7 +346,7 @@ async def test_bad_input_is_explained() -> None:
 
 @virtual
 async def test_a_node_keeps_a_bounded_number_of_sequence_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.coordination.sequence._MAX_BLOCKS", 2)
+    monkeypatch.setattr("coterie.state.coordination.sequence._MAX_BLOCKS", 2)
     club, given = App("club"), []
     tickets = club.sequence("tickets", per_tenant=True)
     async with Cluster(club, nodes=1):

@@ -34,13 +34,13 @@ from coterie import (
     Unavailable,
 )
 from coterie.security.rekey import _Rekeying
-from coterie.state import index_records, maintenance, writes
-from coterie.state.caches import _Contents
-from coterie.state.counters import StrongCounter
-from coterie.state.expiry import ClusterClock, Expiry
-from coterie.state.foreign_indexes import ForeignIndexes
-from coterie.state.index_records import IndexRecords
-from coterie.state.indexes import Index
+from coterie.state.strong import index_records, maintenance, writes
+from coterie.state.strong.caches import _Contents
+from coterie.state.strong.counters import StrongCounter
+from coterie.state.strong.expiry import ClusterClock, Expiry
+from coterie.state.strong.foreign_indexes import ForeignIndexes
+from coterie.state.strong.index_records import IndexRecords
+from coterie.state.strong.indexes import Index
 
 STORMS = (
     indexes_in_a_storm,

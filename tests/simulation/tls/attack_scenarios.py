@@ -23,14 +23,14 @@ from mutation import mutate
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
 from coterie import CoterieError, EncryptionKeys, Principal, Quota, Role, StrongMap, allow
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.engines.tcp.tls import TlsStream
 from coterie.errors import Outcome
+from coterie.kernel.reading import read_all
+from coterie.kernel.tenancy import tenant_prefix
 from coterie.node import connect
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Failure
-from coterie.runtime.reading import read_all
-from coterie.runtime.tenancy import tenant_prefix
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials, NodeCredentials, node_identity

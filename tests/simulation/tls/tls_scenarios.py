@@ -14,11 +14,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from coterie import App, CoterieError, Counter
-from coterie.context import CURRENT
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp.channel import CallingConnection
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.engines import open_credentials, open_wire
+from coterie.ports.context import CURRENT
+from coterie.ports.system import SystemEntropy
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import NodeCredentials
 from coterie.testing.simulation import Violation, World

@@ -6,12 +6,12 @@ from typing import Any, NamedTuple
 
 from mutation import mutate
 
-from coterie.sharding.groups import Ownership
+from coterie.events.checkpoints import Checkpoint
+from coterie.events.progress import Progress
+from coterie.events.publishing import Publisher
+from coterie.kernel.partitions.groups import Ownership
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
-from coterie.topics.checkpoints import Checkpoint
-from coterie.topics.progress import Progress
-from coterie.topics.publishing import Publisher
 
 
 class Mutant(NamedTuple):

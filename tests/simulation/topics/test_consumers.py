@@ -15,16 +15,16 @@ from mutation import mutate
 from simulation.topics.virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Topic, Transaction, Unavailable
-from coterie.context import current
 from coterie.errors import InvalidConfiguration
+from coterie.events import TopicBlock, delegation, outbox, progress
+from coterie.events.checkpoints import Checkpoint
+from coterie.events.events import encode
+from coterie.events.relay import Relay
 from coterie.node import connect
+from coterie.ports.context import current
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
-from coterie.state import GroupMember
-from coterie.topics import TopicBlock, delegation, outbox, progress
-from coterie.topics.checkpoints import Checkpoint
-from coterie.topics.events import encode
-from coterie.topics.relay import Relay
+from coterie.state.strong import GroupMember
 
 TWICE = Retry(attempts=2)
 

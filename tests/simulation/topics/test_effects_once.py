@@ -13,16 +13,16 @@ from mutation import mutate
 from simulation.topics.virtual import Fault, FaultyCluster, simulate, until
 
 from coterie import App, Retry, Transaction
+from coterie.events import checkpoints, delegation, progress
+from coterie.events.checkpoints import Checkpoint
+from coterie.events.consumer import _Session
+from coterie.events.progress import Progress
+from coterie.events.publishing import Publisher
+from coterie.events.relay import Relay
+from coterie.events.sharing import SharedCommits
+from coterie.kernel.partitions.groups import Groups, Ownership
 from coterie.ports.log import Record
-from coterie.sharding.groups import Groups, Ownership
-from coterie.state import TransactionGroup
-from coterie.topics import checkpoints, delegation, progress
-from coterie.topics.checkpoints import Checkpoint
-from coterie.topics.consumer import _Session
-from coterie.topics.progress import Progress
-from coterie.topics.publishing import Publisher
-from coterie.topics.relay import Relay
-from coterie.topics.sharing import SharedCommits
+from coterie.state.strong import TransactionGroup
 
 slow = pytest.mark.slow("src/coterie/topics", "src/coterie/sharding", "src/coterie/state")
 KINDS = ("transaction", "blind", "plain", "batch", "unordered")

@@ -11,10 +11,10 @@ from mutation import mutate
 from simulation.topics.virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Transaction
-from coterie.context import current
-from coterie.detection import DetectionBlock
-from coterie.sharding.failover import Failover
-from coterie.sharding.groups import Groups
+from coterie.kernel.detection import DetectionBlock
+from coterie.kernel.partitions.failover import Failover
+from coterie.kernel.partitions.groups import Groups
+from coterie.ports.context import current
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
 LEASE_S = 12.0

@@ -21,15 +21,15 @@ from unit.topics.test_moved_topics import node
 
 from coterie import CoterieError, Event, Retry, Transaction, Tumbling
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.system import SystemClock
+from coterie.events import progress
+from coterie.events.checkpoints import Checkpoint
+from coterie.events.dead_letters import DeadLetters
+from coterie.events.rewinding import Rewind, rewind
+from coterie.kernel import read_all
 from coterie.node import NodeConfig
 from coterie.node.data import EngineData, import_data
 from coterie.ports.store import Commit
-from coterie.runtime import read_all
-from coterie.topics import progress
-from coterie.topics.checkpoints import Checkpoint
-from coterie.topics.dead_letters import DeadLetters
-from coterie.topics.rewinding import Rewind, rewind
+from coterie.ports.system import SystemClock
 
 DAY_S = 86400
 EVENTS = 30

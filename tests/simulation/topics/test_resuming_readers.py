@@ -9,10 +9,10 @@ from contextlib import suppress
 import pytest
 
 from coterie import App, CoterieError, Event
+from coterie.events import reading
 from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.topics import reading
 
 pytestmark = pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/topics")
 

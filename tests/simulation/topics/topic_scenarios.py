@@ -16,10 +16,10 @@ from contextlib import suppress
 from typing import Any
 
 from coterie import App, CoterieError, Retry, Transaction
+from coterie.events import Avro
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.topics import Avro
 
 NODES = ("a", "b", "c")
 SENDERS = 4

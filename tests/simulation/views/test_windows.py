@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from coterie import App, Sliding, StrongMap, Transaction, Tumbling, Unavailable
-from coterie.runtime import Attempts
+from coterie.kernel import Attempts
 from coterie.testing.simulation import World, universe
 
 

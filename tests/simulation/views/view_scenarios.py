@@ -20,13 +20,13 @@ from mutation import mutate
 
 from coterie import App, CoterieError, Sliding, Transaction, Tumbling
 from coterie.engines.memory.watches import MemoryWatch
+from coterie.events.views.coordinator import Coordinator
+from coterie.events.views.view import View
+from coterie.events.views.windows import Window
 from coterie.ports.store import Batch
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.topics.views.coordinator import Coordinator
-from coterie.topics.views.view import View
-from coterie.topics.views.windows import Window
 
 T = TypeVar("T")
 

@@ -18,10 +18,10 @@ from coterie import App, Cancelled, Conflict, Parked, Retry, gather, sleep, step
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.workflows import Handle, Head, Runner, Status, runner
-from coterie.workflows.keys import Keys
-from coterie.workflows.run import Run
-from coterie.workflows.waits import Waits
+from coterie.work.workflows import Handle, Head, Runner, Status, runner
+from coterie.work.workflows.keys import Keys
+from coterie.work.workflows.run import Run
+from coterie.work.workflows.waits import Waits
 
 DAY_S = 86400.0
 

@@ -22,8 +22,8 @@ from coterie.ports.store import Commit
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.workflows.ownership import OwnedRun
-from coterie.workflows.places import Places
+from coterie.work.workflows.ownership import OwnedRun
+from coterie.work.workflows.places import Places
 
 NODES = ("a", "b", "c")
 PLACES, PER_KEY = 4, 2

@@ -30,12 +30,12 @@ from coterie import (
     step_key,
     wait_for,
 )
+from coterie.kernel import Journal
 from coterie.ports.store import ABSENT, Check
-from coterie.runtime import Journal
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.workflows import run, waits
+from coterie.work.workflows import run, waits
 
 NODES = ("a", "b", "c")
 BOOKINGS = ("flight", "hotel", "car")

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from coterie import App, Transaction
-from coterie.app import load_app
 from coterie.errors import InvalidConfiguration
+from coterie.node import load_app
 
 
 class Greeter:

@@ -15,12 +15,12 @@ import pydantic
 import pytest
 
 from coterie import App, EncryptionKeys
-from coterie.app.compatibility import compare
 from coterie.cli import main
-from coterie.codec import codec_for
-from coterie.coordination import JobPolicy
 from coterie.errors import InvalidArgument
-from coterie.topics import Json
+from coterie.events import Json
+from coterie.node.compatibility import compare
+from coterie.ports.codec import codec_for
+from coterie.state.coordination import JobPolicy
 
 
 def app_of(tp: Any = int, name: str = "shop") -> App:

@@ -10,8 +10,8 @@ import click
 import pytest
 
 from coterie.cli.main import _cli
+from coterie.kernel.settings.config import OPTIONS
 from coterie.node import NodeConfig, resolve
-from coterie.runtime.config import OPTIONS
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
 CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificates", "tls"}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import click
 import pytest
 
-from coterie.admin.timeline import steps_of
 from coterie.cli.workflow_timeline import lines
 from coterie.errors import Outcome
-from coterie.runtime import Record
-from coterie.workflows import Head, Status
-from coterie.workflows.records import Cause, Detail, encode
-from coterie.workflows.replay import Replayed
+from coterie.gateway.admin.timeline import steps_of
+from coterie.kernel import Record
+from coterie.work.workflows import Head, Status
+from coterie.work.workflows.records import Cause, Detail, encode
+from coterie.work.workflows.replay import Replayed
 
 BEGAN = 1_000_000_000.0
 

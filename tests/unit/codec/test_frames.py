@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.codec.frames import PREFIX, FrameSplitter
 from coterie.errors import ProtocolError
+from coterie.ports.codec.frames import PREFIX, FrameSplitter
 
 
 def framed(*frames: bytes) -> bytes:

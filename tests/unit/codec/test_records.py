@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coterie import App
-from coterie.codec import record_decoder
 from coterie.errors import CorruptData
+from coterie.ports.codec import record_decoder
 from coterie.ports.store import Commit, Put
 from coterie.testing import Cluster
 

@@ -9,8 +9,8 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie.codec import Codec, field_finder
 from coterie.errors import InvalidArgument
+from coterie.ports.codec import Codec, field_finder
 
 T = TypeVar("T")
 

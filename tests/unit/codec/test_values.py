@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.codec import codec_for, is_immutable
 from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.ports.codec import codec_for, is_immutable
 
 
 class Model(pydantic.BaseModel):

@@ -8,7 +8,7 @@ import pytest
 from coordination_place import Place
 
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock
+from coterie.ports.system import SystemClock
 
 
 @pytest.fixture

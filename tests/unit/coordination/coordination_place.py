@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from coterie.context import CURRENT, Call
-from coterie.coordination import Coordination
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Outcome, Unavailable
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Store
-from coterie.state import MapBinding, StrongMap
+from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.state.coordination import Coordination
+from coterie.state.strong import MapBinding, StrongMap
 
 LEASE_S = 1.0
 

@@ -8,8 +8,8 @@ import pytest
 from coordination_place import Place, on, start, until
 
 from coterie import App
-from coterie.coordination import Election, Leader, Lease
 from coterie.errors import InvalidConfiguration
+from coterie.state.coordination import Election, Leader, Lease
 from coterie.testing import Cluster
 
 election = Election("boss")
@@ -56,7 +56,7 @@ async def test_a_watch_tells_each_change_of_the_leader(place: Place) -> None:
 def duty(app: App, log: list[str], name: str = "boss") -> None:
     @app.leader(name)
     async def lead(lease: Lease) -> None:
-        from coterie.context import current
+        from coterie.ports.context import current
 
         node = current().node
         log.append(f"+{node}")

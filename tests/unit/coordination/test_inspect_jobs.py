@@ -8,12 +8,12 @@ import msgspec
 from coordination_place import Place, on, until
 
 from coterie import App
-from coterie.context import current
-from coterie.coordination import Coordination, JobPolicy, Run, RunStatus
-from coterie.coordination.inspect_jobs import JobState, job_states
-from coterie.coordination.schedule_machine import Record
+from coterie.ports.context import current
 from coterie.ports.store import Commit, Put
+from coterie.state.coordination import Coordination, JobPolicy, Run, RunStatus
 from coterie.testing import Cluster
+from coterie.work.schedules.inspection import JobState, job_states
+from coterie.work.schedules.machine import Record
 
 encode = msgspec.msgpack.encode
 

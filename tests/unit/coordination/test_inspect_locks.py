@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from coordination_place import Place, on, start, until
 
-from coterie.coordination import Lock
-from coterie.coordination.inspect_locks import Queue, deadlocks, force_release, scan_queues
-from coterie.coordination.lock_machine import Mode, Queued, Request
 from coterie.errors import InvalidArgument, NotFound
+from coterie.state.coordination import Lock
+from coterie.state.coordination.inspection import Queue, deadlocks, force_release, scan_queues
+from coterie.state.coordination.lock_machine import Mode, Queued, Request
 
 
 def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> Queue:

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from coterie.coordination import Cron, Every
-from coterie.coordination.words import in_words
+from coterie.state.coordination import Cron, Every
+from coterie.work.schedules.words import in_words
 
 
 @pytest.mark.parametrize(

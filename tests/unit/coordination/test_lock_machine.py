@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.coordination.lock_machine import (
+from coterie.errors import CorruptData
+from coterie.state.coordination.lock_machine import (
     Granted,
     Mode,
     Queued,
@@ -18,7 +19,6 @@ from coterie.coordination.lock_machine import (
     holders,
     read_request,
 )
-from coterie.errors import CorruptData
 
 
 def queue(*modes: str, places: int = 1) -> list[Queued]:

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from coordination_place import LEASE_S, Place, on, start, until
 
-from coterie.coordination import Lease, Lock, ReadWriteLock, Semaphore
 from coterie.errors import (
     DeadlineExceeded,
     Fenced,
@@ -23,6 +22,7 @@ from coterie.errors import (
 )
 from coterie.ports.guarantees import Consistency
 from coterie.ports.store import Commit, Fence, Put
+from coterie.state.coordination import Lease, Lock, ReadWriteLock, Semaphore
 
 lock = Lock("x")
 

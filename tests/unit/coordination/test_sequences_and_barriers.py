@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from coordination_place import Place, on, start, until
 
-from coterie.coordination import Barrier, Sequence
 from coterie.errors import DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Unavailable
+from coterie.state.coordination import Barrier, Sequence
 
 
 @pytest.mark.parametrize("block", [1, 7, 1000])

@@ -12,11 +12,11 @@ import pytest
 from coordination_place import until
 
 from coterie import App
-from coterie.context import CURRENT, current
-from coterie.coordination import Coordination, Settings
+from coterie.calls.services import Instance
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, NotRunning
+from coterie.ports.context import CURRENT, current
 from coterie.ports.store import Commit, Put
-from coterie.services import Instance
+from coterie.state.coordination import Coordination, Settings
 from coterie.testing import Cluster
 
 

@@ -13,12 +13,22 @@ import pytest
 from coordination_place import LEASE_S, Place, on, until
 
 from coterie import App
-from coterie.coordination import Coordination, Every, Job, JobPolicy, JobRunner, Lock, Run, RunStatus, Tick
-from coterie.coordination.schedule_machine import Decided, Record, ScheduleView, Wait, decide, finished
-from coterie.coordination.session import Session
 from coterie.errors import Fenced, InvalidConfiguration, Unavailable
 from coterie.ports.store import Batch, Change, Commit
+from coterie.state.coordination import (
+    Coordination,
+    Every,
+    Job,
+    JobPolicy,
+    JobRunner,
+    Lock,
+    Run,
+    RunStatus,
+    Tick,
+)
+from coterie.state.coordination.session import Session
 from coterie.testing import Cluster
+from coterie.work.schedules.machine import Decided, Record, ScheduleView, Wait, decide, finished
 
 TENS = Every(10)
 
@@ -231,7 +241,7 @@ async def test_a_run_is_run_again_when_its_node_dies_and_the_dead_one_cannot_wri
         await cluster.kill(next(n for n, node in enumerate(cluster.nodes) if node.name == running.node))
         await until(lambda: len(attempts) > 1)
         assert (attempts[1].due, attempts[1].attempt) == (first.due, 2)
-        from coterie.context import CURRENT
+        from coterie.ports.context import CURRENT
 
         CURRENT.set(cluster.nodes[0].call)
         with pytest.raises(Fenced):

@@ -14,23 +14,13 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie import (
-    AddWinsSet,
-    Counter,
-    Flag,
-    MultiValue,
-    Record,
-    Register,
-    RemoveWinsSet,
-    Sequence,
-    Text,
-    crdt,
-)
-from coterie.codec import codec_for
-from coterie.codec.schemas import Schemas
-from coterie.crdt import EMPTY, Delta, Entries, VersionVector, documents, kind_of, sequences
-from coterie.crdt.shapes import mismatch, shape_of
+from coterie import AddWinsSet, Counter, Flag, MultiValue, Record, Register, RemoveWinsSet, Sequence, Text
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, TooLarge
+from coterie.ports.codec import codec_for
+from coterie.ports.codec.schemas import Schemas
+from coterie.state import crdt
+from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector, documents, kind_of, sequences
+from coterie.state.crdt.shapes import mismatch, shape_of
 
 
 @dataclass

@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from coterie.detection import Change, DetectionConfig, Gossip, Known, Send, State
-from coterie.detection.messages import (
+from coterie.errors import InvalidConfiguration
+from coterie.kernel.detection import Change, DetectionConfig, Gossip, Known, Send, State
+from coterie.kernel.detection.messages import (
     Ack,
     Heartbeat,
     LoadReport,
@@ -17,7 +18,6 @@ from coterie.detection.messages import (
     decode,
     encode,
 )
-from coterie.errors import InvalidConfiguration
 
 CONFIG = DetectionConfig()
 

@@ -10,8 +10,8 @@ import heapq
 from itertools import count
 from pathlib import Path
 
-from coterie.detection import DetectionConfig, Gossip, Known, Send
-from coterie.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
+from coterie.kernel.detection import DetectionConfig, Gossip, Known, Send
+from coterie.kernel.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
 
 GOLDEN = Path(__file__).with_name("transcript.txt")
 

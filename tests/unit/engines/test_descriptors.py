@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from coterie.engines import all_engines, find_engine, load
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 from coterie.node import open_engine
+from coterie.ports.system import SystemClock, SystemEntropy
 
 DESCRIPTOR = """
 from coterie.ports import EngineDescriptor

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from coterie import errors
+from coterie.calls.services.registry import ErrorRegistry
+from coterie.calls.services.spec import describe
 from coterie.errors import CoterieError, InvalidArgument, Outcome, Unavailable
 from coterie.gateway.problems import argument_fault, problem_of
-from coterie.services.registry import ErrorRegistry
-from coterie.services.spec import describe
 
 NONE_DECLARED = ErrorRegistry()
 

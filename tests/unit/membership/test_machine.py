@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.membership import EventKind, Member, MemberState, View
+from coterie.kernel.membership import EventKind, Member, MemberState, View
 from coterie.ports.store import Batch, Change
 
 encode = msgspec.msgpack.encode

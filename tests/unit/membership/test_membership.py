@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import LeaseLost, Outcome, Unavailable
-from coterie.membership import Event, Member, Membership, MemberState
+from coterie.kernel.membership import Event, Member, Membership, MemberState
+from coterie.ports.system import SystemClock, SystemEntropy
 
 LEASE_S = 0.4
 

@@ -10,8 +10,8 @@ import pytest
 
 from coterie import App
 from coterie.cli.up import node_config
-from coterie.detection.messages import Id
 from coterie.errors import InvalidConfiguration
+from coterie.kernel.detection.messages import Id
 from coterie.node import Node, NodeConfig, resolve
 
 

@@ -13,13 +13,13 @@ import pytest
 
 from coterie import App, idempotency_key, idempotent
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.system import SystemClock
 from coterie.errors import AlreadyExists, Conflict, CorruptData, Fenced, NotFound, Unavailable
 from coterie.node import Node, NodeConfig, connect
 from coterie.node.data import EngineData, compare, export_data, import_data, open_data
 from coterie.node.data_file import DataFile
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Fence, Put
+from coterie.ports.system import SystemClock
 
 app = App("shop")
 stock = app.map("stock", int)

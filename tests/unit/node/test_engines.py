@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from coterie import App, Transaction
 from coterie.engines import engines_that_outlive
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Unsupported
 from coterie.node import check_guarantees, open_engine
 from coterie.ports import Consistency, Durability
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 async def opened(url: str) -> Any:

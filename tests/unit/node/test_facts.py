@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from coterie.admin.facts import status_of
-from coterie.membership import Member, MemberState
+from coterie.gateway.admin.facts import status_of
+from coterie.kernel.membership import Member, MemberState
 from coterie.node import NodeFacts
 
 SERVICES = {"calls": 1, "pending": 0}

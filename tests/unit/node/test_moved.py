@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.engines.system import SystemClock
 from coterie.errors import Conflict, Fenced, Unavailable
 from coterie.node.moved import Move, MovedStore, serve_moved, write_move
 from coterie.ports import Clock, Engine, Entropy
 from coterie.ports.store import Check, Commit, Fence, Put
+from coterie.ports.system import SystemClock
 from coterie.testing.conformance import Check as SuiteCheck
 from coterie.testing.conformance import StoreFixture, StoreSuite, run_check, store_fixture
 

@@ -10,10 +10,10 @@ import pytest
 
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.log import MemoryLog
-from coterie.engines.system import SystemClock
 from coterie.node.moved_log import MovedLog, copied
 from coterie.ports import Clock, Engine, Entropy
 from coterie.ports.log import Bounds, Record, Stored
+from coterie.ports.system import SystemClock
 from coterie.testing.conformance import Check, LogFixture, LogSuite, log_fixture, run_check
 
 

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from coterie.crdt import EMPTY, Counter, Entries, kind_of, unpack
-from coterie.replication import table
-from coterie.replication.roster import Replica, ReplicaState, Roster, logs_of
+from coterie.state.crdt import EMPTY, Counter, Entries, kind_of, unpack
+from coterie.state.merged import table
+from coterie.state.merged.roster import Replica, ReplicaState, Roster, logs_of
 
 
 def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.MonkeyPatch) -> None:

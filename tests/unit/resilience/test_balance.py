@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.errors import InvalidConfiguration
-from coterie.resilience import (
+from coterie.calls.resilience import (
     AdaptiveLimit,
     AdaptiveLimitConfig,
     AdmissionQueue,
@@ -26,6 +25,7 @@ from coterie.resilience import (
     Target,
     Weighted,
 )
+from coterie.errors import InvalidConfiguration
 
 FIVE = [Target(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.calls.resilience import Breaker, BreakerConfig, BreakerState, Target
+from coterie.calls.resilience.breaker import Window
+from coterie.calls.resilience.ejection import Ejection, EjectionConfig
 from coterie.errors import InvalidConfiguration
-from coterie.resilience import Breaker, BreakerConfig, BreakerState, Target
-from coterie.resilience.breaker import Window
-from coterie.resilience.ejection import Ejection, EjectionConfig
 
 CONFIG = BreakerConfig(min_calls=4, open_s=1.0, longest_open_s=3.0, probes=2, slow_s=0.5, window_s=10.0)
 

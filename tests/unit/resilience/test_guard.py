@@ -7,9 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coterie.context import CURRENT, Call
-from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
-from coterie.resilience import (
+from coterie.calls.resilience import (
     BreakerConfig,
     BreakerState,
     Guard,
@@ -26,6 +24,8 @@ from coterie.resilience import (
     deadline,
     remaining_s,
 )
+from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
+from coterie.ports.context import CURRENT, Call
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)
 

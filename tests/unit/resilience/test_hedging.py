@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from coterie.resilience.hedging import race
+from coterie.calls.resilience.hedging import race
 
 
 def no_error(error: BaseException | None) -> bool:

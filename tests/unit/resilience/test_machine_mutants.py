@@ -13,7 +13,7 @@ import test_breaker as breaker
 import test_retry as retry
 import test_transcripts as transcripts
 
-from coterie.resilience import (
+from coterie.calls.resilience import (
     AdaptiveLimit,
     AdmissionQueue,
     Breaker,
@@ -26,7 +26,7 @@ from coterie.resilience import (
     Retry,
     RetryBudget,
 )
-from coterie.resilience.breaker import Window
+from coterie.calls.resilience.breaker import Window
 
 transcript = transcripts.test_the_transcript
 

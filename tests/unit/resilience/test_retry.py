@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.errors import Conflict, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from coterie.resilience import (
+from coterie.calls.resilience import (
     Gcra,
     PeakEwma,
     Policy,
@@ -19,6 +18,7 @@ from coterie.resilience import (
     RetryBudget,
     RetryBudgetConfig,
 )
+from coterie.errors import Conflict, InvalidConfiguration, Outcome, Overloaded, Unavailable
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coterie.resilience import (
+from coterie.calls.resilience import (
     AdaptiveLimit,
     AdaptiveLimitConfig,
     AdmissionQueue,

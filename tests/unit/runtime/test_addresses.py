@@ -10,9 +10,9 @@ import pytest
 from coterie import App
 from coterie.cli.up import node_config
 from coterie.errors import InvalidConfiguration
+from coterie.kernel import ask
+from coterie.kernel.settings.addresses import advertised
 from coterie.node import Node, NodeConfig, connect
-from coterie.runtime import ask
-from coterie.runtime.addresses import advertised
 
 
 @pytest.mark.parametrize(

@@ -7,15 +7,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie import App
-from coterie.background import Background
 from coterie.cli.status import block_lines
-from coterie.context import current
 from coterie.engines.memory.engine import open_engine as open_memory
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.kernel import Block, Runtime
+from coterie.kernel.telemetry import Family, gauge
 from coterie.node import Node, NodeConfig, NodeStatus, Ports, connect
-from coterie.runtime import Block, Runtime
-from coterie.telemetry import Family, gauge
+from coterie.ports.background import Background
+from coterie.ports.context import current
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 class Tally:

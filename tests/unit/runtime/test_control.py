@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from coterie.errors import Unavailable
+from coterie.kernel import Control, ask
 from coterie.ports.wire import Failure
-from coterie.runtime import Control, ask
 
 
 class Answering:

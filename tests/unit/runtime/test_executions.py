@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from coterie import App, Fenced, Policy, Transaction, deadline, idempotency_key, idempotent
-from coterie.context import CURRENT
+from coterie.calls.resilience import Guard
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.engine import open_engine as open_memory
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Diverged
+from coterie.kernel import Execution, Journal
 from coterie.node import Node, NodeConfig, Ports
+from coterie.ports.context import CURRENT
 from coterie.ports.store import Commit, Store
-from coterie.resilience import Guard
-from coterie.runtime import Execution, Journal
+from coterie.ports.system import SystemClock, SystemEntropy
 
 app = App("bank")
 balances = app.map("balances", int)

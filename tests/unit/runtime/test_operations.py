@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coterie import App, CoterieError, Lease, NotFound, Outcome, PermissionDenied, Tick, Transaction
-from coterie.runtime import KINDS, Observer, Operation, Operations
+from coterie.kernel import KINDS, Observer, Operation, Operations
 from coterie.testing import Cluster
 
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from coterie.context import CURRENT, Call
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import DeadlineExceeded, LeaseLost, Outcome
+from coterie.kernel import Attempts, Retention, StoreLease, follow, read_all
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Commit, Put
-from coterie.runtime import Attempts, Retention, StoreLease, follow, read_all
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 class SetClock(SystemClock):

@@ -29,15 +29,15 @@ from coterie import (
     principal,
     step,
 )
+from coterie.calls.services import binding, ledger
+from coterie.calls.services.observed import ObservedDispatcher
 from coterie.cli.main import main
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 from coterie.node import connect
 from coterie.security.permissions import Permissions
-from coterie.services import binding, ledger
-from coterie.services.observed import ObservedDispatcher
 from coterie.testing import Cluster
-from coterie.workflows.run import Run
-from coterie.workflows.runs import Runs
+from coterie.work.workflows.run import Run
+from coterie.work.workflows.runs import Runs
 
 app = App("bank")
 CLERK = app.grant(Role("clerk", "books:use"), to=["user:*@bank.example"])

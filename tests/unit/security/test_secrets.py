@@ -13,7 +13,7 @@ import pytest
 from coterie import App, EncryptionKeys, InvalidArgument
 from coterie.cli.options import note_exposed
 from coterie.errors import InvalidConfiguration
-from coterie.runtime.config import resolve
+from coterie.kernel.settings.config import resolve
 from coterie.testing import Cluster
 
 WORD = "hunter2-" * 4
@@ -56,7 +56,7 @@ async def test_a_node_does_not_start_without_its_secret(
     source: dict[str, Any], problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if problem == "did not end":
-        monkeypatch.setattr("coterie.runtime.secrets.COMMAND_TIMEOUT_S", 0.1)
+        monkeypatch.setattr("coterie.kernel.secrets.COMMAND_TIMEOUT_S", 0.1)
     app = App("a")
     app.secret("absent", **source)
     async with app.connect("memory:"):

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App, limit, priority
+from coterie.calls.resilience import AdaptiveLimitConfig, QueueConfig
+from coterie.calls.services import Admission, Admissions, MethodAdmission, describe
 from coterie.errors import InvalidConfiguration
-from coterie.resilience import AdaptiveLimitConfig, QueueConfig
-from coterie.services import Admission, Admissions, MethodAdmission, describe
 
 FILE = "coterie.toml [admission"
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from coterie.calls.services import Dispatcher, ErrorRegistry, describe
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie.services import Dispatcher, ErrorRegistry, describe
 
 
 class Slow:

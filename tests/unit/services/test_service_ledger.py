@@ -10,15 +10,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.context import CURRENT, Call
+from coterie.calls.services import describe
+from coterie.calls.services.ledger import MAX_ENDINGS, ReplyLedger
+from coterie.calls.services.policies import idempotent
+from coterie.calls.services.registry import ErrorRegistry
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, LeaseLost, Outcome, Unavailable
+from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit, Entry, Put
-from coterie.services import describe
-from coterie.services.ledger import MAX_ENDINGS, ReplyLedger
-from coterie.services.policies import idempotent
-from coterie.services.registry import ErrorRegistry
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 class Bank:

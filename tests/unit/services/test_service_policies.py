@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.calls.resilience import AdaptiveLimitConfig, BreakerConfig, Hedge, Policy, Retry
+from coterie.calls.services import Policies, describe, idempotent, policy
 from coterie.errors import InvalidConfiguration
-from coterie.resilience import AdaptiveLimitConfig, BreakerConfig, Hedge, Policy, Retry
-from coterie.services import Policies, describe, idempotent, policy
 
 OF_METHOD, OF_SERVICE = Policy(timeout_s=1.0), Policy(timeout_s=2.0)
 OF_APP, OF_CLIENT = Policy(timeout_s=3.0), Policy(timeout_s=4.0)

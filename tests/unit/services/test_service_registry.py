@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from coterie.calls.services import ErrorRegistry
 from coterie.errors import (
     Conflict,
     CoterieError,
@@ -20,7 +21,6 @@ from coterie.errors import (
     Unavailable,
 )
 from coterie.ports.wire import Failure
-from coterie.services import ErrorRegistry
 
 
 class Plain(Exception):

@@ -11,9 +11,9 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie.codec import UNREADABLE, values
+from coterie.calls.services import describe
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
-from coterie.services import describe
+from coterie.ports.codec import UNREADABLE, values
 
 T = TypeVar("T")
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from coterie.context import CURRENT, Call
 from coterie.engines.memory.store import MemoryStore
-from coterie.engines.system import SystemClock, SystemEntropy
-from coterie.state import MapBinding, StrongMap, Transactional, TransactionBinding
+from coterie.ports.context import CURRENT, Call
+from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.state.strong import MapBinding, StrongMap, Transactional, TransactionBinding
 
 
 @pytest.fixture

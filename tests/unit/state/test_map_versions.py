@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from coterie.codec import UnknownFields
 from coterie.errors import CorruptData
-from coterie.state import StrongMap, Transaction, Transactional
+from coterie.ports.codec import UnknownFields
+from coterie.state.strong import StrongMap, Transaction, Transactional
 
 
 class Kind(Enum):

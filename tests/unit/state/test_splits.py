@@ -28,20 +28,20 @@ from coterie import (
     idempotent,
     step,
 )
-from coterie.admin.doctor import doctor
-from coterie.admin.splits import drain_database, find_split, rebalance_split, splits
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, TooLarge, Unsupported
+from coterie.gateway.admin.doctor import doctor
+from coterie.gateway.admin.splits import drain_database, find_split, rebalance_split, splits
+from coterie.kernel import Runtime
+from coterie.kernel.telemetry import render
 from coterie.node import Node, NodeConfig, connect
 from coterie.node.data import compare, export_data, import_data, open_data
 from coterie.node.data_file import DataFile
 from coterie.ports import Durability, mask_url
 from coterie.ports.store import Commit
-from coterie.runtime import Runtime
 from coterie.security.rekey import rekey
-from coterie.state.catalog import Catalog
-from coterie.state.splits.block import SplitBlock
-from coterie.state.splits.records import Sharding, balanced
-from coterie.telemetry import render
+from coterie.state.strong.catalog import Catalog
+from coterie.state.strong.splits.block import SplitBlock
+from coterie.state.strong.splits.records import Sharding, balanced
 from coterie.testing import Cluster
 
 TWO = "customers=memory://a,memory://b"

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.state.terms import encode, fingerprint
+from coterie.state.strong.terms import encode, fingerprint
 
 KINDS = (
     st.text("a/.0\0é\U0001f600", max_size=3),

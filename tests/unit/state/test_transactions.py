@@ -10,9 +10,9 @@ import pytest
 
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, Unavailable
+from coterie.kernel import Attempts
 from coterie.ports.store import Check, Commit, Entry, Fence
-from coterie.runtime import Attempts
-from coterie.state import StrongMap, Transaction, Transactional
+from coterie.state.strong import StrongMap, Transaction, Transactional
 
 
 @pytest.fixture

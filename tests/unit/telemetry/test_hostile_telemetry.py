@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.kernel.telemetry import logs
+from coterie.kernel.telemetry.metrics import Counter
+from coterie.kernel.telemetry.spans import SpanBuffer, SpanData
 from coterie.ports import mask_url
-from coterie.telemetry import logs
-from coterie.telemetry.metrics import Counter
-from coterie.telemetry.spans import SpanBuffer, SpanData
 
 
 @pytest.mark.parametrize("start", ["x://ada:hunter2@host/", "x://host/?token=hunter2&"])

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App
-from coterie.context import CURRENT, Call, Metadata, Principal
 from coterie.errors import InvalidConfiguration
-from coterie.repeats import Repeats
-from coterie.runtime.config import resolve
-from coterie.telemetry.log_output import LogFormatter, LogHandler
-from coterie.telemetry.logs import MAX_GROUPS, ErrorGroups
+from coterie.kernel.settings.config import resolve
+from coterie.kernel.telemetry.log_output import LogFormatter, LogHandler
+from coterie.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
+from coterie.ports.context import CURRENT, Call, Metadata, Principal
+from coterie.ports.repeats import Repeats
 
 
 class Sink(io.StringIO):

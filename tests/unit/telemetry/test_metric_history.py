@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.kernel.telemetry import LATENCY_BUCKETS_S, Counter, Histogram, Meter, Reading
+from coterie.kernel.telemetry.history import MetricHistory, Period, Snapshot
+from coterie.kernel.telemetry.metrics import MAX_SERIES
 from coterie.ports.usage import Usage
-from coterie.telemetry import LATENCY_BUCKETS_S, Counter, Histogram, Meter, Reading
-from coterie.telemetry.history import MetricHistory, Period, Snapshot
-from coterie.telemetry.metrics import MAX_SERIES
 
 BUY = ("method", "Shop", "Shop.buy")
 

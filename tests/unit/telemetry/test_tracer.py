@@ -10,14 +10,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.admin.traces import waterfall
-from coterie.context import Call, Metadata
-from coterie.coordination.lock_machine import Request
 from coterie.errors import InvalidConfiguration
-from coterie.runtime import NodeConfig
-from coterie.telemetry.spans import Search, SpanBuffer, SpanData
-from coterie.telemetry.tracing import Tracer, describe
-from coterie.workflows.records import Head, Status
+from coterie.gateway.admin.traces import waterfall
+from coterie.kernel import NodeConfig
+from coterie.kernel.telemetry.spans import Search, SpanBuffer, SpanData
+from coterie.kernel.telemetry.tracing import Tracer, describe
+from coterie.ports.context import Call, Metadata
+from coterie.state.coordination.lock_machine import Request
+from coterie.work.workflows.records import Head, Status
 
 PARENT = f"00-{'a' * 32}-{'b' * 16}-01"
 

@@ -14,7 +14,6 @@ import pytest
 from coterie import App, Event, Transaction, Unavailable
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.node import Node, NodeConfig, Ports, connect
 from coterie.node.data import EngineData, compare, export_data, import_data, open_data
 from coterie.node.data_file import DataFile
@@ -22,6 +21,7 @@ from coterie.node.engines import open_engine
 from coterie.node.moved import serve_moved
 from coterie.node.moved_log import serve_moved_log
 from coterie.ports import Engine
+from coterie.ports.system import SystemClock, SystemEntropy
 
 app = App("shop")
 orders = app.topic("orders", int, key=lambda number: str(number % 7), partitions=2)

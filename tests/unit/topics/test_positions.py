@@ -11,12 +11,12 @@ import pytest
 from coterie import App, Transaction
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.events import TopicBlock
+from coterie.events.positions import start_of
 from coterie.node import Node, NodeConfig, Ports
 from coterie.ports import Engine
 from coterie.ports.log import Record
-from coterie.topics import TopicBlock
-from coterie.topics.positions import start_of
+from coterie.ports.system import SystemClock, SystemEntropy
 
 app = App("shop")
 orders = app.topic("orders", int, key=lambda number: str(number % 3), partitions=1)
@@ -99,7 +99,7 @@ async def test_a_group_that_trusts_its_position_is_caught(
     async def keep(_journal: object, _owner: object, cursor: object, _end: int) -> object:
         return cursor
 
-    monkeypatch.setattr("coterie.topics.checkpoints.forget_lost", keep)
+    monkeypatch.setattr("coterie.events.checkpoints.forget_lost", keep)
     monkeypatch.setattr(f"{__name__}.LONGEST_S", 3.0)
     with pytest.raises((AssertionError, TimeoutError)):
         await check_restored_log(saved=saved)

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 from mutation import mutate
 
+from coterie.events.events import NUMBER, ONLY, encode
+from coterie.events.progress import Cursor, Progress, read_cursor
 from coterie.ports.log import Record, Segment, Stored
-from coterie.topics.events import NUMBER, ONLY, encode
-from coterie.topics.progress import Cursor, Progress, read_cursor
 
 
 def partition(random: Random) -> tuple[list[Stored], list[Stored]]:

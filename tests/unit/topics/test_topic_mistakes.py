@@ -13,13 +13,13 @@ import pytest
 
 from coterie import App, Event, InvalidArgument, Transaction
 from coterie.errors import InvalidConfiguration
+from coterie.events import Json
+from coterie.events.events import encode, event_of
+from coterie.events.progress import Cursor, Progress
 from coterie.node import Node, NodeConfig, connect
 from coterie.node.moved_log import original
 from coterie.ports.log import Record, Stored
 from coterie.testing import Cluster
-from coterie.topics import Json
-from coterie.topics.events import encode, event_of
-from coterie.topics.progress import Cursor, Progress
 
 
 async def plain(number: int, region: str = "eu", **options: int) -> None: ...
@@ -125,9 +125,9 @@ def test_headers_count_towards_the_memory_of_a_consumer() -> None:
 
 
 async def test_a_script_wakes_the_relay_before_it_exits(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("coterie.topics.relay._SWEEP_S", 3600)
-    monkeypatch.setattr("coterie.topics.relay._TRIM_S", 3600)
-    monkeypatch.setattr("coterie.topics.outbox._WAKE_S", 60)
+    monkeypatch.setattr("coterie.events.relay._SWEEP_S", 3600)
+    monkeypatch.setattr("coterie.events.relay._TRIM_S", 3600)
+    monkeypatch.setattr("coterie.events.outbox._WAKE_S", 60)
     app, seen, url = App("shop"), asyncio.Queue[int](), f"sqlite:///{tmp_path}/shop.db"
     orders = app.topic("orders", int, partitions=1)
     orders.subscribe(group="note")(seen.put)

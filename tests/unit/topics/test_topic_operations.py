@@ -10,11 +10,11 @@ from typing import Any, Literal
 import pytest
 
 from coterie import App, Event, Retry, Transaction, Unavailable
-from coterie.context import CURRENT
+from coterie.events.dead_letters import DeadLetter, DeadLetters
+from coterie.events.facts import facts_of, with_rates
+from coterie.events.rewinding import plan_rewind, rewind
+from coterie.ports.context import CURRENT
 from coterie.testing import Cluster
-from coterie.topics.dead_letters import DeadLetter, DeadLetters
-from coterie.topics.facts import facts_of, with_rates
-from coterie.topics.rewinding import plan_rewind, rewind
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -52,7 +52,7 @@ def version(tp: type, seen: list[Any]) -> App:
 @pytest.mark.parametrize("ending", ["upgrade", "rollback", "mutant: versions look alike"])
 async def test_an_old_consumer_loses_no_newer_event(ending: str, caplog: Any, monkeypatch: Any) -> None:
     if ending.startswith("mutant"):
-        monkeypatch.setattr("coterie.topics.block.fingerprint", lambda _: 0)
+        monkeypatch.setattr("coterie.events.block.fingerprint", lambda _: 0)
     seen: list[Any] = []
     old, new = version(Old, seen), version(New, seen)
     async with Cluster(old, nodes=1, lease_s=60) as cluster:
@@ -77,9 +77,9 @@ async def test_an_old_consumer_loses_no_newer_event(ending: str, caplog: Any, mo
 
 @pytest.mark.parametrize("broken", [False, True], ids=["as it is", "mutant: the journal is kept"])
 async def test_a_running_group_repeats_exactly_the_replayed_events(broken: bool, monkeypatch: Any) -> None:
-    monkeypatch.setattr("coterie.topics.consumer._TICK_S", 3600)  # Only the journal says what is done.
+    monkeypatch.setattr("coterie.events.consumer._TICK_S", 3600)  # Only the journal says what is done.
     if broken:
-        monkeypatch.setattr("coterie.topics.checkpoints.forget_lost", lambda *a: asyncio.sleep(0, a[2]))
+        monkeypatch.setattr("coterie.events.checkpoints.forget_lost", lambda *a: asyncio.sleep(0, a[2]))
     app = App("shop")
     numbers, seen = app.topic("numbers", int, key=lambda _: "k", partitions=1), app.map("seen", list[int])
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from coterie.app import load_app
 from coterie.cli import main
+from coterie.node import load_app
 from coterie.testing import Cluster
 
 POSTS = ("news_for_commands.py", "posts")

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from coterie import App, CoterieError, Sliding, Tumbling
-from coterie.app.compatibility import compare
-from coterie.topics.views.operators import Cell, Input
+from coterie.events.views.operators import Cell, Input
+from coterie.node.compatibility import compare
 
 
 def viewing(topic: str = "words", **options: Any) -> App:

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, gather, step, wait_for
-from coterie.context import CURRENT, Call, current
 from coterie.engines.memory.store import MemoryStore
 from coterie.node import Node, NodeConfig
+from coterie.ports.context import CURRENT, Call, current
 from coterie.testing import Cluster, run_workflow
 
 app = App("sagas")

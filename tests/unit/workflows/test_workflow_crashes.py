@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie import App, InvalidArgument, Transaction, gather, sleep, step, wait_for
-from coterie.runtime import Journal
+from coterie.kernel import Journal
 from coterie.testing import run_workflow
 
 app = App("trips")

@@ -10,7 +10,7 @@ import pytest
 from coterie import App, EncryptionKeys, Handle, Parked, step, wait_for
 from coterie.errors import CorruptData, InvalidConfiguration, TooLarge
 from coterie.testing import Cluster
-from coterie.workflows import payloads
+from coterie.work.workflows import payloads
 
 OLD, NEW = "o" * 32, "n" * 40
 app = App("values")

@@ -12,9 +12,9 @@ import pytest
 from coterie import App, Cancelled, Parked, sleep, step, wait_for
 from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.testing import Cluster
-from coterie.workflows import runner
-from coterie.workflows.keys import Keys
-from coterie.workflows.places import Places
+from coterie.work.workflows import runner
+from coterie.work.workflows.keys import Keys
+from coterie.work.workflows.places import Places
 
 app = App("printing")
 printers = app.queue("printers", concurrency=3)

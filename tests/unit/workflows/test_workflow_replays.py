@@ -17,7 +17,7 @@ from coterie import App, EncryptionKeys, gather, now, patched, sleep, step, wait
 from coterie.errors import CorruptData, InvalidArgument
 from coterie.testing import Cluster, replay_workflows
 from coterie.testing.replays import RecordedRuns, record_run
-from coterie.workflows import Signal
+from coterie.work.workflows import Signal
 
 Body = Callable[..., Any]
 

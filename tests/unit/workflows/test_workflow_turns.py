@@ -24,7 +24,7 @@ from coterie import (
     wait_for,
 )
 from coterie.testing import Cluster, run_workflow
-from coterie.workflows import Runs
+from coterie.work.workflows import Runs
 
 app = App("turns")
 sums = app.map("sums", int)
@@ -273,8 +273,8 @@ async def test_a_fork_has_the_time_at_which_the_other_run_began() -> None:
 
 
 async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
-    from coterie.workflows import Status
-    from coterie.workflows.history import Filter, find_runs
+    from coterie.work.workflows import Status
+    from coterie.work.workflows.history import Filter, find_runs
 
     first = await order.start("tea", "card", "", attributes={"customer": "ada/b"})
     await order.start("tea", "card", "", attributes={"customer": "bob"})

@@ -13,7 +13,7 @@ import pytest
 from coterie import App, Parked, patched, step, wait_for
 from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.testing import Cluster
-from coterie.workflows import Workflow
+from coterie.work.workflows import Workflow
 
 
 @dataclass

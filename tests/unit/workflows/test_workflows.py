@@ -32,7 +32,7 @@ from coterie import (
 )
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, Outcome
 from coterie.testing import Cluster
-from coterie.workflows.history import read_run
+from coterie.work.workflows.history import read_run
 
 app = App("shop")
 stock = app.map("stock", int)

@@ -15,14 +15,13 @@ import msgspec
 import pytest
 
 from coterie import App
-from coterie.admin.workflows import notes_of
-from coterie.app import load_app
 from coterie.cli import main
-from coterie.context import current
-from coterie.node import NodeConfig, connect
+from coterie.gateway.admin.workflows import notes_of
+from coterie.node import NodeConfig, connect, load_app
+from coterie.ports.context import current
 from coterie.ports.store import ABSENT
 from coterie.testing import Cluster
-from coterie.workflows import Head, Runs, Status
+from coterie.work.workflows import Head, Runs, Status
 
 Run = Callable[..., Any]
 PROGRAM = """

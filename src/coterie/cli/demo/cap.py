@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from ...admin.demo import DemoCheck, DemoProgress, DemoReply, Scene, progress_file
-from ...admin.text import span
+from ...gateway.admin.demo import DemoCheck, DemoProgress, DemoReply, Scene, progress_file
+from ...gateway.admin.text import span
 from .cluster import FAR, NODES, PATIENCE_S, DemoCluster, Visitor
 
 __all__ = ["Cap"]

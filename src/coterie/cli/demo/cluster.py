@@ -19,11 +19,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from ...admin.demo import DemoReply
-from ...engines.system import SystemClock, SystemEntropy
 from ...engines.tcp import TcpWire
 from ...errors import Outcome, Unavailable
+from ...gateway.admin.demo import DemoReply
 from ...node import NodeConfig, open_engine
+from ...ports.system import SystemClock, SystemEntropy
 from ...testing.lab.network import Conditions, reserve_port
 from ...testing.lab.proxy import Link, Proxy
 from ..supervisor import Child, Supervisor

@@ -21,8 +21,8 @@ from rich.live import Live
 from rich.spinner import Spinner
 from rich.text import Text
 
-from ...admin.demo import DemoCheck, Scene
 from ...errors import CoterieError, Outcome
+from ...gateway.admin.demo import DemoCheck, Scene
 from ..options import Command, Group, as_json, epilog, run_async
 from ..output import echo, print_json, prints_unicode
 from .cap import Cap

@@ -6,13 +6,12 @@ import os
 
 import msgspec
 
-from ...app import load_app
-from ...engines.system import SystemClock, SystemEntropy
 from ...engines.tcp import TcpWire
 from ...engines.tcp.channel import TcpChannel
-from ...node import NodeConfig, Ports
+from ...kernel.telemetry.log_output import configure
+from ...node import NodeConfig, Ports, load_app
 from ...ports.store import StoreGuarantees
-from ...telemetry.log_output import configure
+from ...ports.system import SystemClock, SystemEntropy
 from ..options import run_async
 from ..run import serve
 from .remote_store import RemoteStore

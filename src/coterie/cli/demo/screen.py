@@ -9,7 +9,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from ...admin.demo import DemoCheck, DemoProgress, DemoReply
+from ...gateway.admin.demo import DemoCheck, DemoProgress, DemoReply
 from ..output import visible
 from .cluster import FAR, NODES
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from math import inf
 from typing import Any, Generic, TypeVar
 
-from ...context import Metadata
 from ...errors import DeadlineExceeded, Outcome, ProtocolError, Unavailable
+from ...ports.context import Metadata
 from .calls import (
     Cancel,
     Credit,

@@ -12,7 +12,6 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from ...context import Metadata
 from ...errors import (
     CoterieError,
     DeadlineExceeded,
@@ -26,6 +25,7 @@ from ...errors import (
     TooLarge,
     Unavailable,
 )
+from ...ports.context import Metadata
 from ...ports.wire import Failure
 
 __all__ = [

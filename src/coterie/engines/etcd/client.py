@@ -11,7 +11,6 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from ...background import Background
 from ...errors import (
     CoterieError,
     InvalidConfiguration,
@@ -19,6 +18,7 @@ from ...errors import (
     Overloaded,
     Unavailable,
 )
+from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ..common.urls import with_latest_login
 from .config import EtcdConfig

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import grpc
 import grpc.aio
 
-from ...background import cancel_and_wait
 from ...errors import CoterieError, Unavailable
+from ...ports.background import cancel_and_wait
 from ...ports.store import Batch, Change, Watch
 from .messages import KeyValue, Watched, read_watch, watch_request
 from .refusals import Compacted, failed_call

@@ -19,7 +19,7 @@ from operator import attrgetter
 
 from confluent_kafka import Consumer, Message, TopicPartition
 
-from ...background import wait_at_most
+from ...ports.background import wait_at_most
 from ...ports.log import Segment, Stored
 from .clients import Login, Place, new_consumer, stored_of
 from .config import KafkaConfig

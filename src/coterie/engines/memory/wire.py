@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import TYPE_CHECKING
 
-from ...context import Metadata
 from ...errors import DeadlineExceeded, Outcome, TooLarge, Unavailable
+from ...ports.context import Metadata
 from ...ports.wire import Failure, Handlers, WireGuarantees
 from ..common.calls import ReceivedRequest
 from .calls import MemoryCall

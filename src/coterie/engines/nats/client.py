@@ -10,7 +10,7 @@ from typing import Any
 from nats.aio.client import Client, Srv
 from nats.errors import Error as NatsError
 
-from ...forks import keep_transport_from_children
+from ...ports.forks import keep_transport_from_children
 
 __all__ = ["EndableClient"]
 

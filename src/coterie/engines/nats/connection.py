@@ -13,8 +13,8 @@ from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 from nats.errors import FlushTimeoutError, NoServersError
 
-from ...background import Background
 from ...errors import CoterieError, Outcome, PermissionDenied, Unavailable
+from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ..common.urls import with_latest_login
 from .client import EndableClient

@@ -12,8 +12,8 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.errors import Error as NatsError
 
-from ...background import wait_at_most
 from ...errors import InvalidConfiguration, Outcome, Unavailable
+from ...ports.background import wait_at_most
 from ...ports.queue import Message
 from .jetstream import ApiError
 

@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from ...codec import UNREADABLE
 from ...errors import CorruptData, Unsupported
 from ...ports.clock import Clock
+from ...ports.codec import UNREADABLE
 from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit, Entry, Fence, Page, Put
 from .config import NatsConfig

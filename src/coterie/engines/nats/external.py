@@ -14,8 +14,8 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 
-from ...background import wait_at_most
 from ...errors import InvalidArgument, InvalidConfiguration, NotFound
+from ...ports.background import wait_at_most
 from ...ports.entropy import Entropy
 from ...ports.external import as_bytes, as_text
 from ...ports.guarantees import Durability, Scope

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from nats.errors import Error as NatsError
 
-from ...background import cancel_and_wait
 from ...errors import CoterieError
+from ...ports.background import cancel_and_wait
 from ...ports.store import Change
 from ..common.feed import MAX_BUFFERED_CHANGES, Feed, Source
 from .consumer import Consumer

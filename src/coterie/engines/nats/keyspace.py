@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import msgspec
 from nats.errors import Error as NatsError
 
-from ...background import Background
 from ...errors import CoterieError, Outcome, Unavailable
+from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ..common.batching import Batcher
 from .connection import PAUSE_S, NoAnswer

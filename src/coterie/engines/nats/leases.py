@@ -12,8 +12,8 @@ import math
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from ...background import Background
 from ...errors import CoterieError
+from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ..common.commits import lease_lost
 from .jetstream import ApiError

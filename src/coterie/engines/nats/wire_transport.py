@@ -14,8 +14,8 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.errors import Error as NatsError
 
-from ...background import cancel_and_wait
 from ...errors import InvalidConfiguration, Outcome, Unavailable
+from ...ports.background import cancel_and_wait
 from ...ports.entropy import Entropy
 from ..common.connection import CallLimits
 from ..common.steps import Steps

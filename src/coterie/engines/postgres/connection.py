@@ -10,8 +10,8 @@ from typing import Any
 import asyncpg
 
 from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, Unavailable
-from ...forks import keep_transport_from_children
 from ...ports.entropy import Entropy
+from ...ports.forks import keep_transport_from_children
 from ..common.shared import ignore_error
 from ..common.urls import with_latest_login
 from .config import PostgresConfig

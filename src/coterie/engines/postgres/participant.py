@@ -10,8 +10,8 @@ from typing import Any
 import asyncpg
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration, Outcome, Overloaded, Unavailable
-from ...forks import keep_transport_from_children
 from ...ports.entropy import Entropy
+from ...ports.forks import keep_transport_from_children
 from ...ports.usage import Usage
 from .config import PostgresConfig
 from .connection import Connection, connect_errors, connect_options

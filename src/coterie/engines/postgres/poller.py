@@ -10,8 +10,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from ...background import Background
 from ...errors import CoterieError, NotFound
+from ...ports.background import Background
 from ...ports.entropy import Entropy
 from .changes import PRUNE_S
 from .config import PostgresConfig

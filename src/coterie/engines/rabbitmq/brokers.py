@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 from itertools import cycle
 from typing import Any, TypeVar
 
-from ...background import cancel_and_wait
 from ...errors import InvalidConfiguration, NotFound, Outcome, Unavailable
+from ...ports.background import cancel_and_wait
 from ..common.shared import copy_of, ignore_error
 from .config import Address, RabbitConfig
 from .connection import Connection

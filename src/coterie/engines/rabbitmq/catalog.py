@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...codec import record_decoder
 from ...errors import NotFound, Outcome, Unavailable
+from ...ports.codec import record_decoder
 from ...ports.entropy import Entropy
 from ...ports.log import Record
 from .brokers import Brokers

@@ -17,7 +17,7 @@ from ...errors import (
     ProtocolError,
     Unavailable,
 )
-from ...forks import keep_transport_from_children
+from ...ports.forks import keep_transport_from_children
 from ..common.urls import with_latest_login
 from ..common.waiters import Waiters
 from .config import Address, RabbitConfig

@@ -10,8 +10,8 @@ from functools import partial
 from itertools import accumulate, chain, count
 from typing import TypeVar
 
-from ...background import backoff_s
 from ...errors import Conflict, NotFound, Outcome, TooLarge, Unavailable, Unsupported
+from ...ports.background import backoff_s
 from ...ports.entropy import Entropy
 from ...ports.log import (
     Bounds,

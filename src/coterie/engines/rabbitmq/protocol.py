@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from ...codec import record_decoder
 from ...errors import CorruptData, ProtocolError
+from ...ports.codec import record_decoder
 from ...ports.log import Record, Stored
 
 __all__ = ["FRAME_BYTES", "Chunk", "Code", "Command", "Fields", "message", "string", "sub_batch", "table"]

@@ -14,7 +14,6 @@ from aiormq import exceptions
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from aiormq.connection import TransportFactory
 
-from ...background import wait_at_most
 from ...errors import (
     CoterieError,
     InvalidConfiguration,
@@ -24,8 +23,9 @@ from ...errors import (
     ProtocolError,
     Unavailable,
 )
-from ...forks import keep_transport_from_children
+from ...ports.background import wait_at_most
 from ...ports.entropy import Entropy
+from ...ports.forks import keep_transport_from_children
 from ...ports.queue import Message
 from .config import Address, RabbitConfig
 from .messages import incoming, outgoing, shortened

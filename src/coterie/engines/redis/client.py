@@ -16,10 +16,10 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import NoScriptError, RedisError, ResponseError
 
-from ...background import Background
 from ...errors import CoterieError, Outcome, Overloaded, Unavailable
-from ...forks import keep_transport_from_children
+from ...ports.background import Background
 from ...ports.entropy import Entropy
+from ...ports.forks import keep_transport_from_children
 from ..common.urls import with_latest_login
 from .config import RedisConfig
 from .refusals import connection_error, demoted, refusal

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ...background import Background
 from ...errors import CoterieError
+from ...ports.background import Background
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.usage import Usage

@@ -13,8 +13,8 @@ from typing import Any
 from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
 
-from ...background import Background
 from ...errors import CoterieError, Outcome, Unavailable
+from ...ports.background import Background
 from ...ports.store import Change
 from ..common.feed import Feed
 from ..common.waiters import Waiters

@@ -7,8 +7,8 @@ import socket
 from collections.abc import Callable
 
 from ...errors import ProtocolError, TooLarge
-from ...forks import keep_from_children, return_to_children
 from ...ports.clock import Clock
+from ...ports.forks import keep_from_children, return_to_children
 from .batch import Applied
 from .config import SqliteConfig
 from .connection import (

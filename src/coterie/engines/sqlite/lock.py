@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...errors import InvalidConfiguration
-from ...forks import keep_from_children, return_to_children
+from ...ports.forks import keep_from_children, return_to_children
 
 __all__ = ["WriterLock"]
 

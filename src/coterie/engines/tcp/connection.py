@@ -11,9 +11,9 @@ from typing import Any, cast
 
 import msgspec
 
-from ...codec.frames import PREFIX, FrameSplitter
 from ...errors import CoterieError, PermissionDenied, ProtocolError, Unavailable
-from ...forks import own_descriptor, return_to_children
+from ...ports.codec.frames import PREFIX, FrameSplitter
+from ...ports.forks import own_descriptor, return_to_children
 from ..common.calls import printable, too_large
 from ..common.connection import Connection
 from .config import WireConfig

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import Outcome, Overloaded, PermissionDenied, Unavailable
-from ...forks import keep_from_children, return_to_children
+from ...ports.forks import keep_from_children, return_to_children
+from ...ports.repeats import Repeats
 from ...ports.usage import Usage
 from ...ports.wire import Handlers
-from ...repeats import Repeats
 from ..common.answering import Answering, CallListener
 from ..common.steps import Steps
 from ._handshake import ListenerHandshake

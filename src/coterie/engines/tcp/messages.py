@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypeAlias
 
 import msgspec
 
-from ...codec import Buffer
+from ...ports.codec import Buffer
 from ..common.calls import (
     Cancel,
     Credit,

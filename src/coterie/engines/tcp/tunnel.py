@@ -17,10 +17,10 @@ from typing import Any, TypeVar
 from msgspec import DecodeError
 from msgspec.msgpack import decode, encode
 
-from ...background import cancel_and_wait
 from ...errors import CoterieError, Outcome, Unavailable
-from ...forks import keep_transport_from_children
+from ...ports.background import cancel_and_wait
 from ...ports.entropy import Entropy
+from ...ports.forks import keep_transport_from_children
 from ...ports.wire import Channel, Failure, Handlers, Request, Wire
 from ..common.shared import ignore_error
 

@@ -23,10 +23,10 @@ from pathlib import Path
 import msgspec
 
 from ...errors import Conflict, InvalidArgument, LeaseLost, NotFound, PermissionDenied, Unavailable
+from ...kernel import Runtime
+from ...kernel.reading import read_all
+from ...ports.repeats import Repeats
 from ...ports.store import Batch, Check, Commit, Put, version_of
-from ...repeats import Repeats
-from ...runtime import Runtime
-from ...runtime.reading import read_all
 from ..audit import AuditLog
 from .authority import Authority, Claims, JoinToken, check_name, host_key, install
 from .certificates import fingerprint, parse_pem, public_keys, signed_by

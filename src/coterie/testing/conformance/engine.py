@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
-from ...engines.system import SystemClock, SystemEntropy
 from ...ports import Engine, Log, OpenEngine, Scope, Store
+from ...ports.system import SystemClock, SystemEntropy
 from .log import LogFixture
 from .store import StoreFixture
 

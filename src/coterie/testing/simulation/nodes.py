@@ -21,16 +21,16 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from ...engines.memory.engine import MemoryEngine
-from ...engines.system import SystemClock, SystemEntropy
 from ...engines.tcp import TcpWire, WireConfig
 from ...errors import CoterieError, InvalidArgument, Unsupported
+from ...kernel import Block, Observer
 from ...node import Node, NodeConfig, Ports, connect
-from ...runtime import Block, Observer
+from ...ports.system import SystemClock, SystemEntropy
 from .host.process import Process
 from .standin import StandIn
 
 if TYPE_CHECKING:
-    from ...app import App
+    from ...node import App
 
 __all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_edge", "run_node"]
 

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from operator import itemgetter
 
-from ...app import App
+from ...calls.resilience import Retry
 from ...errors import CoterieError, Outcome, Unavailable
-from ...resilience import Retry
-from ...state import Transaction
+from ...node import App
+from ...state.strong import Transaction
 
 __all__ = ["WITH_IDS", "Parcels"]
 

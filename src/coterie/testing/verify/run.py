@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ...engines.system import SystemClock, SystemEntropy
 from ...errors import CoterieError, InvalidArgument
+from ...ports.system import SystemClock, SystemEntropy
 from ..history import Recorder
 from .config import VerifyConfig
 from .nemesis import InjectedFault, Nemesis

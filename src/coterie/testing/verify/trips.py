@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ...app import App
+from ...calls.resilience import deadline
 from ...errors import Cancelled, Parked
-from ...resilience import deadline
-from ...state import Transaction
-from ...workflows import sleep, step, step_key
+from ...node import App
+from ...state.strong import Transaction
+from ...work.workflows import sleep, step, step_key
 
 __all__ = ["BOOKINGS", "Trips"]
 

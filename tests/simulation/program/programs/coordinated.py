@@ -6,7 +6,7 @@ import asyncio
 import random
 
 from coterie import App
-from coterie.coordination import JobPolicy, Lease, Tick
+from coterie.state.coordination import JobPolicy, Lease, Tick
 
 locked = App("locked")
 _counts = locked.map("counts", int)

@@ -6,8 +6,8 @@ from typing import Any
 
 from limited import app
 
-from coterie.resilience import Rate, shared_rate
-from coterie.resilience.rate import grant
+from coterie.calls.resilience import Rate, shared_rate
+from coterie.calls.resilience.rate import grant
 
 __all__ = ["app"]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from counters import keyed as app
 
-from coterie.services.ledger import ReplyLedger
+from coterie.calls.services.ledger import ReplyLedger
 
 __all__ = ["app"]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from counters import booked as app
 
-from coterie.runtime.execution import Journal, Owner
+from coterie.kernel.execution import Journal, Owner
 
 __all__ = ["app"]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from limited import app
 
-from coterie.resilience import shared_rate
+from coterie.calls.resilience import shared_rate
 
 __all__ = ["app"]
 

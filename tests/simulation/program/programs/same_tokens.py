@@ -6,8 +6,8 @@ from typing import Any
 
 from coordinated import locked as app
 
-from coterie.coordination import Lease
-from coterie.coordination.session import Session
+from coterie.state.coordination import Lease
+from coterie.state.coordination.session import Session
 
 __all__ = ["app"]
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from coordinated import locked as app
 
-from coterie.coordination import lock_machine, queueing
-from coterie.coordination.lock_machine import Granted, Removed, Waiting
+from coterie.state.coordination import lock_machine, queueing
+from coterie.state.coordination.lock_machine import Granted, Removed, Waiting
 
 __all__ = ["app"]
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from coordinated import numbered as app
 
-from coterie.coordination import sequence
 from coterie.ports import store
+from coterie.state.coordination import sequence
 
 __all__ = ["app"]
 

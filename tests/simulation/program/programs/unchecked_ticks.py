@@ -6,8 +6,8 @@ from typing import Any
 
 from coordinated import ticking as app
 
-from coterie.coordination import schedule
 from coterie.ports import store
+from coterie.work.schedules import schedule
 
 __all__ = ["app"]
 

@@ -8,10 +8,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from coterie.engines.common.urls import options_of, split_url, tls_context, validate_certificates
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 from coterie.node import open_engine
 from coterie.ports.engine import mask_url
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 def test_options_are_read_and_unknown_ones_refused() -> None:

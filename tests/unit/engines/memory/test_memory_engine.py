@@ -3,11 +3,11 @@ from __future__ import annotations
 import pytest
 
 from coterie.engines.memory.engine import MemoryEngine, open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.ports import Consistency, Durability, Engine, Scope
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 async def opened(url: str = "memory:") -> MemoryEngine:

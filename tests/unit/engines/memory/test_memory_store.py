@@ -9,9 +9,9 @@ import pytest
 
 from coterie.engines.memory.store import MemoryStore
 from coterie.engines.memory.watches import MAX_BUFFERED_CHANGES
-from coterie.engines.system import SystemClock
 from coterie.errors import Conflict, LeaseLost
 from coterie.ports.store import ABSENT, Change, Check, Commit, Put
+from coterie.ports.system import SystemClock
 
 
 class ManualClock(SystemClock):

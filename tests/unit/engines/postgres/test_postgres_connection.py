@@ -9,8 +9,8 @@ import pytest
 
 from coterie.engines.postgres.config import PostgresConfig
 from coterie.engines.postgres.connection import Connection
-from coterie.engines.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
+from coterie.ports.system import SystemEntropy
 
 
 class BrokenOff:

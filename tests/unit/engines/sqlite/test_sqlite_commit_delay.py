@@ -15,8 +15,8 @@ from coterie.engines.sqlite.operations import DoCommit, Result
 from coterie.engines.sqlite.schema import prepare
 from coterie.engines.sqlite.sessions import decode_results
 from coterie.engines.sqlite.writer import Writer
-from coterie.engines.system import SystemClock
 from coterie.ports.store import Commit, Put
+from coterie.ports.system import SystemClock
 
 OTHER = "another process"
 

@@ -16,8 +16,8 @@ from sqlite_sample import opened, put
 
 from coterie.engines.sqlite.config import SqliteConfig
 from coterie.engines.sqlite.engine import open_engine
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration, Outcome
+from coterie.ports.system import SystemClock, SystemEntropy
 
 NOBODY = 65534
 

@@ -11,9 +11,9 @@ import pytest
 
 from coterie.engines.sqlite.engine import SqliteEngine, open_engine
 from coterie.engines.sqlite.follower import Follower
-from coterie.engines.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict
 from coterie.ports.store import Check, Commit, Put
+from coterie.ports.system import SystemClock, SystemEntropy
 
 
 async def opened(path: Path) -> SqliteEngine:

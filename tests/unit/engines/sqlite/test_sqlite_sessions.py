@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from sqlite_sample import ManualClock, opened, put
 
-from coterie.codec.frames import PREFIX
 from coterie.engines.sqlite import member as member_module
 from coterie.engines.sqlite.connection import Join, Results, Submit
 from coterie.engines.sqlite.operations import Append, DoCommit, Failed, Result
+from coterie.ports.codec.frames import PREFIX
 from coterie.ports.log import Record
 from coterie.ports.store import ABSENT, Check, Commit, Put
 

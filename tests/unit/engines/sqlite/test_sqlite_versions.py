@@ -15,8 +15,8 @@ from coterie.engines.sqlite.batch import Applier
 from coterie.engines.sqlite.config import SqliteConfig
 from coterie.engines.sqlite.operations import DoCommit, Expire, Failed, Grant, Operation, Result, Revoke
 from coterie.engines.sqlite.schema import connect, prepare
-from coterie.engines.system import SystemClock
 from coterie.ports.store import Check, Commit, Put
+from coterie.ports.system import SystemClock
 
 
 @pytest.fixture

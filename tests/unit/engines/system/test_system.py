@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import time
 
-from coterie.engines.system import SystemClock, SystemEntropy
+from coterie.ports.system import SystemClock, SystemEntropy
 
 ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 

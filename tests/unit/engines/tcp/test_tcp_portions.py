@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 
-from coterie.codec.frames import PREFIX, FrameSplitter
 from coterie.engines.common.calls import Reply, Request
 from coterie.engines.common.steps import Steps
-from coterie.engines.system import SystemEntropy
 from coterie.engines.tcp import TcpWire, WireConfig
 from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
 from coterie.engines.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
+from coterie.ports.codec.frames import PREFIX, FrameSplitter
+from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Handlers
 from coterie.ports.wire import Request as PortRequest
 

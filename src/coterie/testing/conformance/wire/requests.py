@@ -6,8 +6,8 @@ import asyncio
 from contextvars import ContextVar
 from typing import Any
 
-from ....context import Metadata
 from ....errors import CoterieError, DeadlineExceeded, InvalidConfiguration, Outcome, TooLarge, Unavailable
+from ....ports.context import Metadata
 from ....ports.wire import Channel, Failure, Handlers, Request
 from ..suite import HANG_S, Violation, check, expect, expect_equal, raises
 from .fixture import Service, WireFixture, call, connected, decoded, encoded, framed, wait_pending

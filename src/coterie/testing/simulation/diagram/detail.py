@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 
-from ....html import Drawing, Markup
+from ....gateway.html import Drawing, Markup
 from .scene import Arrow, Scene
 
 __all__ = ["draw_detail", "window"]

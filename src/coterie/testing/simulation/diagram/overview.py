@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ....html import Markup, Timeline
+from ....gateway.html import Markup, Timeline
 from .scene import Scene
 
 __all__ = ["draw_overview"]

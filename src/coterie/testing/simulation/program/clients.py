@@ -8,9 +8,9 @@ import traceback
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ....app import App
-from ....app.trials import Workload
 from ....errors import CoterieError
+from ....node import App
+from ....node.trials import Workload
 from ..errors import without_simulator
 from ..nodes import connected
 from ..universes.universe import Violation

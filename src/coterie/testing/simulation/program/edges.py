@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ....crdt import Dot, Entries
 from ....edge.block import EdgeBlock
 from ....edge.disk import subscriptions
-from ....replication.log import Mutator
-from ....replication.maps import MergedMap
-from ....runtime import Block
-from ....state import StrongMap
+from ....kernel import Block
+from ....state.crdt import Dot, Entries
+from ....state.merged.log import Mutator
+from ....state.merged.maps import MergedMap
+from ....state.strong import StrongMap
 from ..nodes import Watch, load_app, run_edge
 from .broken import Broken
 

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 from ....engines.memory.store import MemoryStore
 from ....engines.memory.watches import MemoryWatch
+from ....events.events import ID, header, read_outgoing
+from ....events.handling import Delivery
+from ....events.keys import Keys
+from ....kernel import Kind, Observer, Operation
 from ....ports.log import Record
 from ....ports.store import Batch
-from ....runtime import Kind, Observer, Operation
-from ....topics.events import ID, header, read_outgoing
-from ....topics.handling import Delivery
-from ....topics.keys import Keys
 from .evidence import Noted
 from .notebook import Notebook
 

@@ -12,8 +12,8 @@ from collections import defaultdict
 
 from ....engines.memory.store import MemoryStore
 from ....engines.memory.watches import MemoryWatch
+from ....kernel import Kind, Observer, Operation
 from ....ports.store import ABSENT, Batch
-from ....runtime import Kind, Observer, Operation
 from .broken import Broken
 from .evidence import Noted
 from .notebook import Notebook

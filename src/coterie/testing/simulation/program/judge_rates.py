@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from ....resilience import Rate
+from ....calls.resilience import Rate
 from ..host.environment import Stretch
 from .broken import Broken
 from .evidence import Passed, Rated

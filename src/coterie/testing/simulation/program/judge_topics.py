@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from ....errors import CoterieError, NotFound
+from ....events.events import NUMBER
 from ....ports import Log
 from ....ports.log import Record
-from ....topics.events import NUMBER
 from ...history import MODELS, Interval
 from ...history.operations import NEVER
 from .broken import Broken
@@ -29,8 +29,8 @@ from .notebook import text_of
 from .runs import SETTLE_S
 
 if TYPE_CHECKING:
-    from ....app import App
-    from ....topics import Subscription
+    from ....events import Subscription
+    from ....node import App
 
 __all__ = ["drain_groups", "judge_topics"]
 

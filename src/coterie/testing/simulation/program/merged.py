@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from ....crdt import Dot, Entries
-from ....replication.local import State
+from ....state.crdt import Dot, Entries
+from ....state.merged.local import State
 from ...history.checkers.causal import GUARANTEES
 from .broken import Broken
 from .evidence import Noted

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ....context import Principal
+from ....calls.resilience import Rate
 from ....errors import CoterieError, Outcome
+from ....ports.context import Principal
 from ....ports.store import ABSENT, Commit, Entry, Put
 from ....ports.wire import Failure
-from ....resilience import Rate
-from ....state.deadlines import without_deadline
+from ....state.strong.deadlines import without_deadline
 from ...history import Interval
 from ...history.operations import show
 from ..host.environment import Stretch

@@ -8,9 +8,9 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ....app import App
-from ....app.trials import Promise
 from ....errors import CoterieError
+from ....node import App
+from ....node.trials import Promise
 from ..nodes import connected
 from ..universes.universe import Violation
 from .clients import Failed, raise_failure

@@ -11,12 +11,12 @@ from typing import Any, Self
 
 import msgspec
 
-from ....context import Metadata
 from ....errors import CoterieError, Outcome
+from ....kernel.sessions.calls import unwrap
 from ....node import Ports
+from ....ports.context import Metadata
 from ....ports.store import Batch, Change, Commit, Entry, Page, Store, StoreGuarantees, Watch
 from ....ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuarantees
-from ....runtime.session_calls import unwrap
 from .evidence import Call, FencedWrite, Seen
 from .notebook import TAG_BYTES, Notebook
 

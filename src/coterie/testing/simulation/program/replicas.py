@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from ....context import CURRENT
-from ....crdt import Delta, Dot, Entries, render
+from ....events.checkpoints import EventExecution
+from ....events.events import SEEN, header
+from ....events.topic import Topic
+from ....kernel import Block, Kind, Observer, Operation
+from ....kernel.sessions.block import SessionBlock
+from ....kernel.sessions.session import Session
+from ....ports.context import CURRENT
 from ....ports.log import Record
-from ....replication.access import Access
-from ....replication.block import ReplicationBlock
-from ....replication.local import State
-from ....replication.log import Mutator, ReplicaLog
-from ....replication.maps import MergedMap
-from ....runtime import Block, Kind, Observer, Operation
-from ....runtime.session_block import SessionBlock
-from ....runtime.sessions import Session
-from ....topics.checkpoints import EventExecution
-from ....topics.events import SEEN, header
-from ....topics.topic import Topic
+from ....state.crdt import Delta, Dot, Entries, render
+from ....state.merged.access import Access
+from ....state.merged.block import ReplicationBlock
+from ....state.merged.local import State
+from ....state.merged.log import Mutator, ReplicaLog
+from ....state.merged.maps import MergedMap
 from ...history import MODELS
 from ...history.operations import show
 from .broken import Broken

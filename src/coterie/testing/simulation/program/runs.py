@@ -8,16 +8,16 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from ....context import current
 from ....errors import CoterieError
-from ....workflows import Head, Runs, Status
-from ....workflows.history import Filter, find_runs, read_run
-from ....workflows.replay import replay
+from ....ports.context import current
+from ....work.workflows import Head, Runs, Status
+from ....work.workflows.history import Filter, find_runs, read_run
+from ....work.workflows.replay import replay
 from ..universes.universe import Violation
 from .clients import Failed
 
 if TYPE_CHECKING:
-    from ....app import App
+    from ....node import App
 
 __all__ = ["SETTLE_S", "settle_runs"]
 

@@ -16,8 +16,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from ....app import App
 from ....engines.memory.watches import MemoryWatch
+from ....node import App
 from ....ports.store import Batch
 from ..faults import swarm
 from ..members import Members

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ....admin.splits import drain_database, find_split, rebalance_split
-from ....context import current
 from ....errors import Unavailable
+from ....gateway.admin.splits import drain_database, find_split, rebalance_split
+from ....kernel import Block, Ports, Runtime
+from ....ports.context import current
 from ....ports.store import Commit, Store
-from ....runtime import Block, Ports, Runtime
-from ....state import Split
-from ....state.splits.block import SplitBlock
+from ....state.strong import Split
+from ....state.strong.splits.block import SplitBlock
 from ..nodes import Watch, connected
 from ..standin import StandIn
 from .recording import MAIN_REVISIONS

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from ....coordination import RunStatus
-from ....coordination.lock_machine import Mode
-from ....coordination.schedule_machine import read_record
 from ....engines.memory.store import MemoryStore
 from ....engines.memory.watches import MemoryWatch
+from ....kernel import Kind, Observer, Operation
+from ....kernel.names import unquoted
 from ....ports.store import Batch
-from ....runtime import Kind, Observer, Operation
-from ....runtime.names import unquoted
+from ....state.coordination import RunStatus
+from ....state.coordination.lock_machine import Mode
+from ....work.schedules.machine import read_record
 from .evidence import Acquired, Noted, Passed, Ran, Rated, Reserved, Scanned
 from .notebook import Notebook
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, cast
 
 from ....engines.memory.engine import MemoryEngine
 from ....engines.memory.watches import MemoryWatch
-from ....engines.system import SystemClock
 from ....errors import CoterieError
 from ....ports.store import Batch, Commit, Entry, Put
+from ....ports.system import SystemClock
 from ..faults import Injected
 from ..tape import Stream
 from .client import StandInClient

@@ -42,7 +42,7 @@ from .forks import explore
 from .universe import Request, Result, Scenario, Settings, Verdict
 
 if TYPE_CHECKING:
-    from ....app import App
+    from ....node import App
 
 __all__ = ["OPTIONS", "Options", "UniverseFailed", "scenario_of", "universe"]
 

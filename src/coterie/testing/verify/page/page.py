@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ....html import Markup, Template, element
+from ....gateway.html import Markup, Template, element
 from ...pages import PAGE, fault_list, headline
 from ..judge import Judgement, Standing
 from ..report import Part, Report

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ....html import Markup, Timeline
+from ....gateway.html import Markup, Timeline
 from ..report import Part, Report
 from ..tally import Tally, percentile
 

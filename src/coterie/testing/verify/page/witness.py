@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....html import Markup, Timeline
+from ....gateway.html import Markup, Timeline
 from ...history import Interval
 from ...history.operations import describe
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ....engines.system import SystemClock, SystemEntropy
 from ....node.engines import open_engine
 from ....ports import Engine
+from ....ports.system import SystemClock, SystemEntropy
 from ... import lab
 from .system import System
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from ....app import App
+from ....node import App
 from ...lab.linux import die_with_parent
 from ..parcels import Parcels
 from ..trips import Trips

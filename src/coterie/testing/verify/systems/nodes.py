@@ -11,11 +11,11 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ....app import App
-from ....engines.system import SystemEntropy
 from ....errors import CoterieError, Unavailable
+from ....kernel import NodeConfig
+from ....node import App
 from ....ports import Engine
-from ....runtime import NodeConfig
+from ....ports.system import SystemEntropy
 from ..parcels import Parcels
 from ..target import Target
 from ..trips import Trips

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ....engines.system import SystemClock, SystemEntropy
 from ....node.engines import open_engine
 from ....ports import Engine, Scope
+from ....ports.system import SystemClock, SystemEntropy
 from .system import System
 
 __all__ = ["RunningSystem"]

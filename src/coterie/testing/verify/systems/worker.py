@@ -14,9 +14,9 @@ import signal
 import sys
 from typing import Any
 
-from ....engines.system import SystemClock, SystemEntropy
 from ....node.engines import open_engine
 from ....ports import Engine
+from ....ports.system import SystemClock, SystemEntropy
 from ...lab.linux import die_with_parent
 from .process import read_message, write_message
 

@@ -1,0 +1,1 @@
+"""Calls between nodes: `services` carries them, and `resilience` decides how they are tried."""

@@ -1,0 +1,83 @@
+"""`Policy`: how calls are protected against failures and overload.
+
+The parts of a policy always apply in this order, from the outside in:
+
+    deadline          the whole call ends by `timeout_s`, and by the deadline that it inherits
+    rate              calls beyond `rate` are refused at once
+    limit             when `limit` calls are under way, further ones wait in `queue` or are refused
+    retry             failures are retried if that is safe, within a budget
+    hedge             a second attempt begins when the first is slow, from the same budget
+    balance, breaker  each attempt goes to a target that works; `ejection` bounds how many are left out
+    attempt           one attempt ends by `attempt_timeout_s`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from ...errors import InvalidConfiguration
+from .breaker import BreakerConfig
+from .ejection import EjectionConfig
+from .limit import AdaptiveLimitConfig, check_limit
+from .overriding import overridden
+from .queue import QueueConfig
+from .rate import Rate
+from .retry import Retry
+
+__all__ = ["Hedge", "Policy"]
+
+
+class Hedge(msgspec.Struct, frozen=True, kw_only=True):
+    """When an idempotent call that is slow gets a second attempt.
+
+    Source: Dean and Barroso, "The Tail at Scale" (2013).
+    """
+
+    quantile: float = 0.95
+    """The second attempt begins after the time in which this part of the calls has ended ..."""
+    least_s: float = 0.001
+    """... but never sooner than this."""
+    min_calls: int = 50
+    """With fewer calls to learn from, there is no second attempt."""
+
+    def __post_init__(self) -> None:
+        if not 0 < self.quantile < 1 or self.least_s < 0 or self.min_calls < 1:
+            raise InvalidConfiguration(f"not usable for hedging: {self}")
+
+
+class Policy(msgspec.Struct, frozen=True, kw_only=True):
+    """How calls are protected against failures and overload. `None` switches a part off."""
+
+    timeout_s: float | None = 5.0
+    """How long the whole call may take, with all its attempts."""
+    attempt_timeout_s: float | None = None
+    """How long one attempt may take. An attempt that is cut off has an unknown outcome."""
+    rate: Rate | None = None
+    limit: int | AdaptiveLimitConfig | None = None
+    """How many calls may be under way at once: a number (a bulkhead), or learned from latency."""
+    queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
+    """How many calls wait when the limit is reached, and for how long."""
+    retry: Retry | None = msgspec.field(default_factory=Retry)
+    hedge: Hedge | None = None
+    breaker: BreakerConfig | None = msgspec.field(default_factory=BreakerConfig)
+    ejection: EjectionConfig = msgspec.field(default_factory=EjectionConfig)
+    """How many endpoints may get no calls because their breakers are open."""
+
+    def __post_init__(self) -> None:
+        for name in ("timeout_s", "attempt_timeout_s"):
+            value = getattr(self, name)
+            if value is not None and not 0 < value <= 86400:
+                raise InvalidConfiguration(f"{name} must be above 0 and at most 86400 seconds, not {value}")
+        check_limit(self.limit)
+
+    @classmethod
+    def none(cls) -> Policy:
+        """Return the policy that does nothing."""
+        return cls(timeout_s=None, retry=None, breaker=None)
+
+    def overridden(self, values: Mapping[str, Any], *, where: str) -> Policy:
+        """Return this policy with fields replaced by `values`, a table of a file; see `overridden`."""
+        return overridden(self, values, where=where)

@@ -1,0 +1,337 @@
+"""The calling side: what a node makes of a service that its code calls."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...errors import Outcome, Unavailable
+from ...kernel import Channels, Execution
+from ...kernel.execution import before_effect, must_record
+from ...ports.context import CURRENT, Call, Metadata
+from ...ports.entropy import Entropy
+from ...ports.wire import Failure
+from ..resilience.stepping import within
+from .dispatch import Dispatcher
+from .outcomes import too_late
+from .plans import MethodPlan, Plans
+from .quorums import Quorum, ask_quorum
+from .registry import ErrorRegistry
+from .remote import FAIR_S, Directory, Pending, Remote
+from .spec import MethodSpec, ServiceSpec
+
+__all__ = ["Directory", "ServiceBinding", "callee"]
+
+Send = Callable[[MethodPlan, tuple[Any, ...], dict[str, Any], Call, float], Coroutine[Any, Any, Any]]
+"""Makes a call, given its plan, its arguments by position and by name, its caller and its deadline."""
+
+
+class ServiceBinding:
+    """How the code on one node calls one service: in process if the node hosts it, else over the wire.
+
+    `dispatcher` answers the calls if the node hosts the service; `host` sets it later. A call that certainly
+    reached no node goes to another one at once. `Retry.decide` says whether any other failure is repeated.
+    A call waits for `patience_s` if no endpoint can be reached.
+    """
+
+    def __init__(
+        self,
+        spec: ServiceSpec,
+        plans: Plans,
+        *,
+        directory: Directory,
+        channels: Channels,
+        errors: ErrorRegistry,
+        entropy: Entropy,
+        patience_s: float = 2.0,
+        dispatcher: Dispatcher | None = None,
+    ) -> None:
+        self.spec = spec
+        self._dispatcher: Dispatcher | None = None
+        self.send: Send = self._admitted
+        """Makes a call that the policy has admitted."""
+        self._directory = directory
+        self._channels = channels
+        self._errors = errors
+        self._entropy = entropy
+        self._patience_s = patience_s
+        self.plans: dict[str, MethodPlan] = plans.build()
+        self._remote = Remote(
+            spec.name, directory=directory, channels=channels, errors=errors, entropy=entropy
+        )
+        self._time = asyncio.get_running_loop().time
+        if dispatcher is not None:
+            self.host(dispatcher)
+
+    @property
+    def local(self) -> bool:
+        """Whether calls are answered in this process."""
+        return self._dispatcher is not None and self.send == self._admitted
+
+    def tripped(self) -> list[tuple[str, str, str]]:
+        """Return the method, address and state of each breaker that is not closed."""
+        return [(plan.method.target, *each) for plan in self.plans.values() for each in plan.router.tripped()]
+
+    def host(self, dispatcher: Dispatcher) -> None:
+        """Let `dispatcher` answer the calls from now on, in process."""
+        self._dispatcher = dispatcher
+        for plan in self.plans.values():
+            plan.managed = True
+
+    def delegate(self, send: Send) -> None:
+        """Let `send` make the calls that the policy admits. It chooses the node, and makes retries safe."""
+        self.send = send
+        for plan in self.plans.values():
+            plan.managed, plan.idempotent, plan.hedging = True, True, None
+
+    async def call(  # noqa: C901, PLR0912 - each function call would make every call slower
+        self,
+        method: MethodSpec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        here: Call,
+        until: float | None = None,
+    ) -> Any:
+        """Call `method` for the code that runs in `here`, and return its result.
+
+        `until` is the deadline of a call that has passed the throttle of its policy.
+        """
+        # This runs for each call. So it makes what only a failure needs when there is one, and counts a
+        # quick success by a mere addition.
+        plan, time = self.plans[method.name], self._time
+        now = time()
+        if until is None:
+            timeout_s = plan.timeout_s
+            if here.deadline is not None and here.deadline < now + timeout_s:
+                timeout_s = here.deadline - now
+                if timeout_s <= 0:
+                    raise too_late(method, Outcome.NOT_APPLIED)
+            if plan.managed:
+                send = self.send if plan.throttle is None else self._throttled
+                return await send(plan, args, kwargs, here, now + timeout_s)
+        else:
+            timeout_s = min(until - now, plan.attempt_timeout_s)
+            if timeout_s <= 0:
+                raise too_late(method, Outcome.NOT_APPLIED)
+        sent = method.encode_call(args, kwargs)
+        plan.budget.fresh += 1
+        router = plan.router
+        if self._directory.serving is not router.directory:
+            self._remote.refresh(router, now)
+        metadata = None if here.metadata is None else _outgoing(here)
+        peer = None
+        if here.session is None and (metadata is None or not self._remote.too_old(metadata)):
+            peer = router.only or router.choose(
+                (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
+            )
+        if peer is None:
+            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs, here))
+            return await self._remote.run(pending)
+        load = peer.load
+        load.pending += 1
+        try:
+            reply = await self._channels[peer.address].request(
+                sent[0], sent[1], timeout_s=timeout_s, metadata=metadata
+            )
+        except BaseException as error:  # noqa: BLE001 - raised there if it cannot be repeated
+            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs, here))
+            pause_s = self._remote.failed(pending, peer, error, now, timeout_s)
+        else:
+            ended = time()
+            if ended < peer.quiet_until and (took_s := ended - now) <= peer.peak_s:
+                peer.fine += 1
+                peer.seconds += took_s
+            else:
+                router.succeeded(peer, ended, ended - now)
+            return method.decode_result(reply)
+        finally:
+            load.pending -= 1
+        if pause_s:
+            await asyncio.sleep(pause_s)
+        return await self._remote.run(pending)
+
+    async def quorum(
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, quorum: Quorum
+    ) -> Any:
+        """Call `method` on several nodes, this one like any other, and return what enough agree on."""
+        quorum.check(method)
+        now, plan, remote = self._time(), self.plans[method.name], self._remote
+        deadline = now + plan.timeout_s if here.deadline is None else min(here.deadline, now + plan.timeout_s)
+        if deadline <= now:
+            raise too_late(method, Outcome.NOT_APPLIED)
+        sent = method.encode_call(args, kwargs)
+        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
+        if plan.throttle is None:
+            return await ask_quorum(remote, pending, quorum)
+        ask = partial(ask_quorum, remote, pending, quorum)
+        return await plan.throttle.run(ask, priority=plan.priority, until=deadline)
+
+    def _pending(
+        self,
+        plan: MethodPlan,
+        sent: tuple[str, bytes],
+        metadata: Metadata | None,
+        deadline: float,
+        given: tuple[tuple[Any, ...], dict[str, Any], Call],
+    ) -> Pending:
+        until = min(deadline, self._time() + self._patience_s)
+        args, kwargs, here = given
+        values = (*args, *kwargs.values())
+        key = plan.key(args, kwargs)
+        return Pending(
+            plan, sent, metadata, deadline=deadline, until=until, key=key, values=values, session=here.session
+        )
+
+    def _throttled(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
+    ) -> Coroutine[Any, Any, Any]:
+        assert plan.throttle is not None  # noqa: S101 - the caller has looked
+        work = partial(self.send, plan, args, kwargs, here, deadline)
+        return plan.throttle.run(work, priority=plan.priority, until=deadline)
+
+    def _admitted(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
+    ) -> Coroutine[Any, Any, Any]:
+        """Make a call that has passed the throttle of its policy."""
+        method = plan.method
+        if method.keeps_replies and must_record(here):
+            return self._once_recorded(plan, args, kwargs, here, deadline)
+        if self._dispatcher is not None:
+            return self._call_here(plan, method.encode_call(args, kwargs), here, deadline)
+        if plan.simple:
+            return ServiceBinding.call(self, method, args, kwargs, here, deadline)
+        sent, metadata = method.encode_call(args, kwargs), _outgoing(here)
+        plan.budget.fresh += 1
+        if method.keeps_replies:
+            metadata = _keyed(metadata, _key_for(method, here) or self._entropy.identifier())
+        return self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
+
+    async def _once_recorded(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
+    ) -> Any:
+        """Make a call for an actor, which records its message before the first effect."""
+        await before_effect(here)
+        return await self._admitted(plan, args, kwargs, here, deadline)
+
+    async def stream(
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+    ) -> AsyncGenerator[Any, None]:
+        """Call a streaming `method` and iterate over its items, until the deadline of `here`, if any."""
+        sent = method.encode_call(args, kwargs)
+        if self._dispatcher is not None:
+            async with aclosing(self._stream_here(method, sent, here)) as items:
+                async for item in items:
+                    yield item
+            return
+        plan, remote = self.plans[method.name], self._remote
+        deadline = math.inf if here.deadline is None else here.deadline
+        pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
+        while True:
+            peer = await remote.find(pending)
+            channel, began = self._channels.within(here.session, peer.address), self._time()
+            timeout_s = None if here.deadline is None else here.deadline - began
+            started = counted = False
+            replies: Any = channel.stream(
+                pending.target, pending.body, timeout_s=timeout_s, metadata=pending.metadata
+            )
+            peer.load.pending += 1
+            try:
+                async with aclosing(replies):
+                    async for reply in replies:
+                        if not started:
+                            started = counted = True
+                            now = self._time()
+                            plan.router.streamed(peer, now, now - began)
+                        yield method.decode_result(reply)
+            except Failure as failure:
+                remote.after_refusal(pending, peer, failure)
+            except Unavailable as error:
+                counted = True
+                remote.note_failure(plan, peer, error, began, FAIR_S)
+                if started:
+                    raise
+                remote.give_up_or_retry(pending, peer, error)
+            else:
+                return
+            finally:
+                peer.load.pending -= 1
+                if not counted:  # A stream without items says nothing about the endpoint.
+                    now = self._time()
+                    plan.router.unused(peer, now, now - began)
+
+    async def _call_here(self, plan: MethodPlan, sent: tuple[str, bytes], here: Call, deadline: float) -> Any:
+        """Make a call in process. What it is given, and what it returns, is encoded as for another node."""
+        method, dispatcher = plan.method, self._dispatcher
+        assert dispatcher is not None  # noqa: S101 - the callers have looked
+        metadata = _outgoing(here)
+        if method.keeps_replies and (key := _key_for(method, here)) is not None:
+            metadata = _keyed(metadata, key)
+        inner = callee(here, deadline, metadata)
+        token = CURRENT.set(inner)
+        try:
+            hosted, arguments = dispatcher.accept(*sent)
+            work = dispatcher.run(hosted, arguments, inner, hosted.encode, limited=False)
+            reply = await within(work, deadline, plan.late)
+        except Exception as error:
+            received = self._errors.as_received(error)
+            if received is error:
+                raise
+            raise received from error
+        finally:
+            CURRENT.reset(token)
+        return method.decode_result(reply)
+
+    async def _stream_here(
+        self, method: MethodSpec, sent: tuple[str, bytes], here: Call
+    ) -> AsyncGenerator[Any, None]:
+        dispatcher = self._dispatcher
+        assert dispatcher is not None  # noqa: S101 - the callers have looked
+        inner = callee(here, here.deadline, _outgoing(here))
+        try:
+            hosted, arguments = dispatcher.accept(*sent, streaming=True)
+            items = dispatcher.iterate(hosted, arguments, inner, hosted.encode, until=here.deadline)
+            async with aclosing(items):
+                async for item in items:
+                    yield method.decode_result(item)
+        except Exception as error:
+            received = self._errors.as_received(error)
+            if received is error:
+                raise
+            raise received from error
+
+
+def callee(here: Call, deadline: float | None, metadata: Metadata | None) -> Call:
+    """Return the call that a method in this process serves. If it is not sampled, it starts no traces."""
+    inner = Call(here.node, here.bindings, deadline, metadata)
+    inner.session = here.session
+    if here.span is not None and here.span.trace_id:
+        inner.span = here.span
+    return inner
+
+
+def _outgoing(here: Call) -> Metadata | None:
+    """Return the metadata for calls that are made in `here`: its own, without key and number of attempts."""
+    metadata = here.metadata
+    if metadata is None or (metadata.idempotency_key is None and not metadata.retry):
+        return metadata
+    return replace(metadata, idempotency_key=None, retry=0)
+
+
+def _key_for(method: MethodSpec, here: Call) -> str | None:
+    """Return the idempotency key of a call: the caller's own, or in an execution one that stays the same."""
+    if here.key is not None or here.execution is None:
+        return here.key
+    execution: Execution = here.execution
+    return execution.key(method.target)
+
+
+def _keyed(metadata: Metadata | None, key: str) -> Metadata:
+    if metadata is None:
+        return Metadata(idempotency_key=key)
+    return replace(metadata, idempotency_key=key, retry=0)

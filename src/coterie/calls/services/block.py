@@ -1,0 +1,242 @@
+"""Services as a node runs them: it hosts those of the app, and has a client for each."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from typing import Any, cast
+
+import msgspec
+
+from ...kernel import Block, Kind, NodeConfig, Observer, PolicyEvent, PolicyEventKind, Runtime
+from ...kernel.membership import MemberDirectory, MembershipBlock
+from ...kernel.settings.addresses import advertised
+from ...kernel.telemetry import Counter, Family, Key, Reading
+from ...ports.store import Entry
+from ...ports.usage import Usage, queues_of
+from ...ports.wire import Listener
+from ..resilience import Balancer, Limiter, Local
+from .admission import Admissions
+from .binding import ServiceBinding
+from .client import ClientSpec
+from .contracts import Export, Provider
+from .declarations import ServiceDeclarations
+from .dispatch import Dispatcher
+from .ledger import ReplyLedger, is_retained
+from .observed import ObservedBinding, ObservedDispatcher
+from .plans import Plans
+from .policies import Policies
+from .routing import Router
+from .spec import ServiceSpec
+
+__all__ = ["PolicyMetrics", "ServiceBlock"]
+
+_STREAM_GRACE_S = 5.0
+"""How long a draining node lets streams run before it ends them."""
+
+
+class PolicyMetrics(Observer):
+    """Counts the events of policies."""
+
+    kinds: frozenset[Kind] = frozenset()
+
+    def __init__(self) -> None:
+        self.events: Counter = Counter(
+            "coterie_policy_events_total",
+            "Events of policies: retry, hedge, open, eject, shed and so on.",
+            ("name", "event"),
+        )
+
+    def event(self, event: PolicyEvent) -> None:
+        if event.kind is not PolicyEventKind.ATTEMPT:
+            self.events.add((event.name, event.kind.value))
+
+
+class ServiceBlock(Block):
+    """Makes the clients of services work and, on a node, runs the services."""
+
+    name = "services"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.app: ServiceDeclarations = cast("ServiceDeclarations", runtime.app)
+        self.dispatcher: Dispatcher | None = None
+        """Answers calls to this node; None on a mere caller, and before the node is prepared."""
+        self.ledger: ReplyLedger = ReplyLedger(
+            runtime.ports.store,
+            f"{runtime.app.name}/reply/",
+            errors=self.app.errors,
+            entropy=runtime.ports.entropy,
+            retention_s=runtime.config.replies_s,
+            claim_s=runtime.lease_s,
+            results=runtime.results,
+        )
+        self._policies = Policies(app=self.app.policy, overrides=runtime.config.policy)
+        self._admissions = Admissions(app=self.app.admission, overrides=runtime.config.admission)
+        self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
+        self._bindings: list[ServiceBinding] = []
+        self._plans: list[tuple[ClientSpec, Plans]] = []
+        self._listener: Listener | None = None
+        self._cutoff: asyncio.TimerHandle | None = None
+        self._instances = AsyncExitStack()
+        runtime.pending = lambda: self.pending
+        runtime.control.answer("breakers", self._tripped)
+
+    def _tripped(self) -> list[tuple[str, str, str]]:
+        bindings = (each for each in self.runtime.bindings.values() if isinstance(each, ServiceBinding))
+        return [each for binding in bindings for each in binding.tripped()]
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        prefix = f"{app}/reply/"
+        kept = entry.key.startswith(prefix) and is_retained(entry.key[len(prefix) :], entry.value)
+        return config.replies_s if kept else 0.0
+
+    async def open(self) -> None:
+        app = self.app
+        specs = {**app.clients, **app.services}
+        self._policies.check(specs)
+        self._admissions.check(specs)
+        for spec in (*app.services.values(), *app.clients.values()):
+            self.runtime.bindings[spec] = self._binding(ClientSpec(service=spec))
+        for client in app.tuned:
+            self.runtime.bindings[client] = self._binding(client)
+
+    def _binding(self, client: ClientSpec) -> ServiceBinding:
+        runtime, spec = self.runtime, client.service
+        operations = runtime.operations
+        plans = Plans(
+            spec,
+            lambda method: self._policies.of(spec, method, client.policy).value,
+            priority_of=lambda method: self._admissions.of_method(spec, method).value.priority,
+            timeout_s=runtime.timeout_s,
+            new_balancer=lambda: _with_zone(copy.deepcopy(client.balancer), runtime.config.zone),
+            key=client.key,
+            listener=operations.event,
+            attempts=operations.attempts,
+        )
+        self._plans.append((client, plans))
+        options: dict[str, Any] = {
+            "directory": runtime.bindings[MemberDirectory],
+            "channels": runtime.channels,
+            "errors": self.app.errors,
+            "entropy": runtime.ports.entropy,
+        }
+        # A route leads to another app, or from an edge node to the centre.
+        route = (
+            runtime.bindings[Provider, client]
+            if client.provider
+            else runtime.bindings.get((Provider, spec.name))
+        )
+        if route is not None:
+            options["directory"] = options["channels"] = route
+        if operations.observed("call"):
+            binding: ServiceBinding = ObservedBinding(spec, plans, operations=operations, **options)
+        else:
+            binding = ServiceBinding(spec, plans, **options)
+        if route is None:  # Another app's service may have the name of one that is hosted here.
+            self._bindings.append(binding)
+        return binding
+
+    async def prepare(self) -> None:
+        runtime, services = self.runtime, self.app.services
+        instances = {name: await self._instance(spec) for name, spec in services.items()}
+        observed = runtime.operations.observed("serve") or runtime.operations.has_rules
+        observed = observed or "tenants" in self.app.features
+        self.dispatcher = (ObservedDispatcher if observed else Dispatcher)(
+            runtime.name,
+            services,
+            instances,
+            bindings=runtime.bindings,
+            errors=self.app.errors,
+            clock=runtime.ports.clock,
+            ledger=self.ledger,
+            operations=runtime.operations,
+            admissions=self._admissions,
+            control=runtime.control,
+        )
+        for binding in self._bindings:
+            if binding.spec.name in instances:
+                binding.host(self.dispatcher)
+        handlers = msgspec.structs.replace(self.dispatcher.handlers(), datagram=runtime.datagram)
+        if (guard := runtime.bindings.get(Export)) is not None:
+            handlers = guard(handlers)
+        self._listener = await runtime.ports.wire.listen(runtime.config.wire_address, handlers)
+        bound = self._listener.address
+        runtime.address = bound if runtime.config.wire else advertised(bound, runtime.config.advertise)
+        runtime.services = tuple(sorted(services))
+
+    async def _instance(self, spec: ServiceSpec) -> object:
+        instance: object = spec.cls()
+        if isinstance(instance, AbstractAsyncContextManager):
+            await self._instances.enter_async_context(instance)
+        return instance
+
+    @property
+    def pending(self) -> int:
+        """How many calls the node is answering."""
+        return 0 if self.dispatcher is None else self.dispatcher.pending
+
+    async def drain(self, timeout_s: float) -> None:
+        monotonic = self.runtime.ports.clock.monotonic
+        deadline = monotonic() + timeout_s
+        if self.dispatcher is not None:
+            grace_s = min(_STREAM_GRACE_S, timeout_s / 2)
+            self._cutoff = asyncio.get_running_loop().call_later(grace_s, self.dispatcher.cutoff.end)
+        if self._listener is not None:
+            await self._listener.drain(timeout_s)
+        await self.ledger.drain(max(0.0, deadline - monotonic()))
+
+    async def leave(self) -> None:
+        await self.ledger.release()
+
+    async def close(self) -> None:
+        if self._cutoff is not None:
+            self._cutoff.cancel()
+        if self._listener is not None:
+            await self._listener.close()
+        await self.ledger.close()
+        await self._instances.aclose()
+
+    def readings(self) -> Iterable[tuple[Key, Reading]]:
+        if self.dispatcher is not None:
+            for target, each in self.dispatcher.statistics.items():
+                yield ("method", target.rpartition(".")[0], target), each.reading(each.pending)
+        names = {member.address: member.name for member in self.runtime.block(MembershipBlock).members}
+        for client, plans in self._plans:
+            for router in plans.parts(Router):
+                for address, reading in router.readings():
+                    if (
+                        address in names or client.provider is not None
+                    ):  # Another app's nodes have no names here.
+                        yield ("peer", client.service.name, names.get(address, address)), reading
+
+    def queues(self) -> Iterable[Usage]:
+        yield from queues_of(self._listener)
+        if self.dispatcher is not None:
+            for name, limiter in self.dispatcher.limiters.items():
+                yield from limiter.usage("server", name)
+        for client, plans in self._plans:
+            for limiter in plans.parts(Limiter):
+                yield from limiter.usage("client", client.service.name)
+
+    def collect(self) -> Iterable[Family]:
+        if self.dispatcher is not None:
+            yield from self.dispatcher.collect()
+        yield self.metrics.events.family()
+        yield self.ledger.events.family()
+
+    def status(self) -> Mapping[str, Any]:
+        """Return how many calls the node has answered (`calls`) and is answering now (`pending`)."""
+        if self.dispatcher is None:
+            return {}
+        return {"calls": self.dispatcher.calls, "pending": self.pending}
+
+
+def _with_zone(balancer: Balancer | None, zone: str) -> Balancer | None:
+    """Return the balancer; set the zone of one that needs a zone and has none."""
+    if isinstance(balancer, Local) and not balancer.zone:
+        return msgspec.structs.replace(balancer, zone=zone)
+    return balancer

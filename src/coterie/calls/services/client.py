@@ -1,0 +1,171 @@
+"""Typed clients: objects with the methods of a service, which call it on any node."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import aclosing
+from typing import Any, TypeVar
+
+import msgspec
+
+from ...errors import InvalidArgument, InvalidConfiguration, NotRunning
+from ...ports.context import CURRENT, Call, current
+from ..resilience import Balancer, Policy
+from .binding import ServiceBinding
+from .contracts import Provider
+from .methods import method_of
+from .quorums import Quorum
+from .spec import MethodSpec, ServiceSpec
+from .tracing import calling, span_name, traced_call, traced_items
+
+__all__ = ["ClientSpec", "make_client", "quorum"]
+
+S = TypeVar("S")
+_HOOK = "__coterie_quorum__"
+_get_current = CURRENT.get
+
+
+class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A client with a policy or a balancer of its own."""
+
+    service: ServiceSpec
+    policy: Policy | None = None
+    balancer: Balancer | None = None
+    """Each node uses a copy of it."""
+    key: str | None = None
+    """The name of the parameter whose value is the key of a call, for the balancer."""
+    provider: Provider | None = None
+    """The other app that exports the service, if it is not this app's."""
+
+    def __post_init__(self) -> None:
+        methods = self.service.methods.values()
+        names = {parameter.name for method in methods for parameter in method.parameters}
+        if self.key is not None and self.key not in names:
+            raise InvalidConfiguration(
+                f"no method of {self.service.name} has a parameter {self.key!r} to balance by",
+                hint=f"there are: {', '.join(sorted(names)) or 'none'}",
+            )
+
+
+def make_client(spec: ServiceSpec, client: ClientSpec | None = None) -> Any:
+    """Return an object with the public methods of the service, to be typed as the service's class.
+
+    Its calls use the binding of `client` if that is given, else that of the service. The object has `quorum`
+    as well, unless the service has a method of that name.
+    """
+    methods = {
+        name: (_streaming if method.streaming else _unary)(spec, method, client or spec)
+        for name, method in spec.methods.items()
+    }
+
+    @functools.lru_cache(maxsize=32)
+    def of_quorum(wanted: Quorum) -> Any:
+        voting = {
+            name: _voting(spec, method, client or spec, wanted) for name, method in spec.methods.items()
+        }
+        return _object(spec, voting)
+
+    def quorum_of(self: object, agreeing: int, *, of: int) -> Any:
+        """Return a client that asks `of` nodes, and returns the first answer that `agreeing` give."""
+        return of_quorum(Quorum(agreeing, of))
+
+    return _object(spec, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
+
+
+def _object(spec: ServiceSpec, methods: dict[str, Any]) -> Any:
+    return type(f"{spec.name}Client", (), {"__slots__": (), "__doc__": spec.doc, **methods})()
+
+
+def quorum(client: S, agreeing: int, *, of: int) -> S:
+    """Return a client, typed as `client`, whose calls go to `of` nodes at once.
+
+    As soon as `agreeing` nodes give the same answer, by value, a call returns it, or raises it if it is a
+    declared error, and the other nodes are cancelled. Otherwise it raises `Conflict`, `Unavailable` or
+    `DeadlineExceeded`, with the answer of each node. There are no retries, and a method with an effect has it
+    on several nodes.
+    """
+    hook = getattr(client, _HOOK, None)
+    if hook is None:
+        raise InvalidArgument(
+            f"quorum() takes a client of a service, not {client!r}", hint="get one with app.client(Service)"
+        )
+    voting: S = hook(agreeing, of=of)
+    return voting
+
+
+def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum) -> Any:
+    def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        wanted.check(method)
+        binding, here = _binding(spec, bound)
+        ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
+        return traced_call(ask, method, here, local=False) if _is_traced(method, here) else ask(here)
+
+    return _with_signature(call, spec, method)
+
+
+def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
+    name = span_name(method)
+
+    # Every call runs this. So it is not `async def`, and does the work of `_binding` and `_is_traced` itself.
+    def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        try:
+            here = _get_current()
+            binding: ServiceBinding = here.bindings[bound]
+        except LookupError:
+            current()  # Raises an error outside of a node.
+            raise _undeclared(spec) from None
+        here.acted = True
+        if (span := here.span) is not None and (span.trace_id or span.tracer.samples(name)):
+            return traced_call(
+                functools.partial(binding.call, method, args, kwargs), method, here, local=binding.local
+            )
+        return binding.call(method, args, kwargs, here)
+
+    return _with_signature(call, spec, method)
+
+
+def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
+    async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        binding, here = _binding(spec, bound)
+        if _is_traced(method, here):
+            inner = calling(method, here, local=binding.local)
+            items = traced_items(binding.stream(method, args, kwargs, inner), lambda: inner.span)
+        else:
+            items = binding.stream(method, args, kwargs, here)
+        async with aclosing(items):
+            async for item in items:
+                yield item
+
+    return _with_signature(stream, spec, method)
+
+
+def _is_traced(method: MethodSpec, here: Call) -> bool:
+    """Return whether a call is part of a trace that is recorded, or starts one."""
+    return here.span is not None and bool(here.span.trace_id or here.span.tracer.samples(span_name(method)))
+
+
+def _binding(spec: ServiceSpec, bound: object) -> tuple[ServiceBinding, Call]:
+    """Return the binding of a client on the running node, and the running call, which has an effect now."""
+    here = current()
+    try:
+        binding: ServiceBinding = here.bindings[bound]
+    except KeyError:
+        raise _undeclared(spec) from None
+    here.acted = True
+    return binding, here
+
+
+def _undeclared(spec: ServiceSpec) -> NotRunning:
+    return NotRunning(
+        f"the service {spec.name!r} is not known to the app that runs here",
+        hint="get the client from the same app with app.client(...) before the node starts",
+    )
+
+
+def _with_signature(function: Any, spec: ServiceSpec, method: MethodSpec) -> Any:
+    original = method_of(spec.cls, method.name)
+    functools.update_wrapper(function, original)
+    function.__signature__ = inspect.signature(original)
+    return function

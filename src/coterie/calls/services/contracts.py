@@ -1,0 +1,51 @@
+"""What an app offers to other apps, and what it asks of them. `coterie.security.exports` enforces it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import msgspec
+
+from ...errors import InvalidConfiguration
+from ...kernel.declarations import checked_name
+
+__all__ = ["VERSION", "Export", "Provider"]
+
+VERSION = r"[0-9]{1,6}\.[0-9]{1,6}"
+
+
+class Export(msgspec.Struct, frozen=True):
+    """A service that other apps may call, with its versions, each `MAJOR.MINOR`."""
+
+    name: str
+    versions: Sequence[str]
+
+    def __post_init__(self) -> None:
+        for version in self.versions:
+            _parse(version)
+
+    def satisfies(self, wanted: str) -> bool:
+        """Return whether one of its versions has the major number of `wanted`, and at least its minor one."""
+        major, minor = _parse(wanted)
+        return any(each[0] == major and each[1] >= minor for each in map(_parse, self.versions))
+
+
+class Provider(msgspec.Struct, frozen=True):
+    """The app that a client calls. Without `addresses`, its nodes are found in the engine."""
+
+    app: str
+    version: str
+    addresses: Sequence[str]
+    identity: str = ""
+
+    def __post_init__(self) -> None:
+        checked_name("the app that exports a service", self.app)
+        _parse(self.version)
+
+
+def _parse(version: object) -> tuple[int, int]:
+    if not isinstance(version, str) or not re.fullmatch(VERSION, version):
+        raise InvalidConfiguration(f'the version of an export is text such as "1.2", not {version!r}')
+    major, _, minor = version.partition(".")
+    return int(major), int(minor)

@@ -1,0 +1,492 @@
+"""Answers calls: runs the method that a request names, and encodes its result."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    NotFound,
+    Outcome,
+    Overloaded,
+    RemoteError,
+    most_similar,
+)
+from ...kernel import Control, Execution, Operations, PolicyEvent, PolicyEventKind
+from ...kernel.telemetry import LATENCY_BUCKETS_S, Family
+from ...kernel.telemetry.logs import logged_as
+from ...ports.clock import Clock
+from ...ports.codec import UNREADABLE, Buffer
+from ...ports.context import CURRENT, Call, Metadata
+from ...ports.wire import Failure, Handlers, Request
+from ..resilience import Limiter, Priority
+from ..resilience.stepping import within
+from .admission import Admissions
+from .ledger import ReplyLedger
+from .outcomes import Redirect, StreamCutoff, correct_outcome, log_undeclared, too_late
+from .registry import ErrorRegistry
+from .spec import Admission, MethodSpec, ServiceSpec
+from .statistics import MethodStatistics, call_families
+from .tracing import ServerSpans
+
+if TYPE_CHECKING:
+    from ...kernel.sessions.session import Session
+
+__all__ = ["Dispatcher", "Hosted"]
+
+_astuple = msgspec.structs.astuple
+_set_current = CURRENT.set
+
+
+_COME_BACK_S = 0.01
+"""After this time a caller that was refused may try again: another node may have room at once."""
+_MOST_TARGETS = 10_000
+"""For how many targets the node remembers how to read a call. Each set of arguments makes another one."""
+_TICK_S = 0.001
+"""The resolution of uvloop's timers: a deadline may pass this much early."""
+
+
+class Hosted:
+    """A method of a service that this node hosts, prepared for its calls."""
+
+    __slots__ = ("call", "encode", "keeps_replies", "limiters", "priority", "spec", "statistics")
+
+    def __init__(
+        self, spec: MethodSpec, instance: object, limiters: tuple[Limiter, ...], priority: Priority
+    ) -> None:
+        function = getattr(instance, spec.name)
+        keyword_only = any(p.kind is p.KEYWORD_ONLY for p in inspect.signature(function).parameters.values())
+        names = [parameter.name for parameter in spec.parameters]
+        self.spec: MethodSpec = spec
+        self.call: Callable[..., Any] = function
+        """Calls the method with its arguments by position."""
+        if keyword_only:
+            self.call = lambda *arguments: function(**dict(zip(names, arguments, strict=True)))
+        self.encode: Callable[[Any], bytes] = spec.result.encode
+        self.keeps_replies: bool = spec.keeps_replies
+        self.limiters: tuple[Limiter, ...] = limiters
+        """A call enters them in this order: that of the method, then that of its service."""
+        self.priority: Priority = priority
+        self.statistics: MethodStatistics = MethodStatistics()
+
+
+Accepted = tuple[Hosted, Callable[[Buffer], tuple[Any, ...]]]
+"""A method, and what reads the arguments of a call to it."""
+
+
+class Dispatcher:
+    """Answers calls to the services that a node hosts, wherever they come from.
+
+    All calls run in `run`, whether they come over the wire, over HTTP or from code on the node itself, and
+    all streams in `iterate`.
+
+    `instances` has the instance of each hosted service by name; `bindings` is what the handles find
+    in `current()` while a method runs. Latencies are measured with `clock`, or with the loop's time,
+    which uvloop keeps in milliseconds. `control` answers the requests of the nodes themselves.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        specs: Mapping[str, ServiceSpec],
+        instances: Mapping[str, object],
+        *,
+        bindings: Mapping[object, Any],
+        errors: ErrorRegistry,
+        clock: Clock | None = None,
+        ledger: ReplyLedger | None = None,
+        operations: Operations | None = None,
+        admissions: Admissions | None = None,
+        control: Control | None = None,
+    ) -> None:
+        self._node = node
+        self._bindings = bindings
+        self._errors = errors
+        self._ledger = ledger
+        self._operations = operations or Operations()
+        self._spans = ServerSpans(self._operations.tracer, errors)
+        self._sessions = "sessions" in bindings
+        self._slow_s, self._inspects_all = self._spans.slow_s, self._spans.always or self._sessions
+        self._control = control or Control()
+        self._loop_time = asyncio.get_running_loop().time
+        self._time = self._loop_time if clock is None else clock.monotonic
+        self.limiters: dict[str, Limiter] = {}
+        self._methods: dict[str, Hosted] = {}
+        for spec in specs.values():
+            self._host(spec, instances[spec.name], admissions or Admissions())
+        self._forwards: dict[MethodSpec, Callable[..., Any]] = {}
+        self._unary: dict[str, Accepted] = {}
+        self._streams: dict[str, Accepted] = {}
+        self.cutoff: StreamCutoff = StreamCutoff()
+
+    def _host(self, spec: ServiceSpec, instance: object, admissions: Admissions) -> None:
+        of_service = self._limiter(spec.name, admissions.of_service(spec).value)
+        for method in spec.methods.values():
+            admission = admissions.of_method(spec, method).value
+            # The method's limiter is first: a call that waits for it takes no room from the other methods.
+            limiters = (*self._limiter(method.target, admission), *of_service)
+            self._methods[method.target] = Hosted(method, instance, limiters, admission.priority)
+
+    def _limiter(self, name: str, admission: Admission) -> tuple[Limiter, ...]:
+        if admission.limit is None:
+            return ()
+        limiter = Limiter(admission.limit, admission.queue, name=f"{name} on {self._node}")
+        self.limiters[name] = limiter
+        return (limiter,)
+
+    def delegate(self, method: MethodSpec, receive: Callable[..., Any], forward: Callable[..., Any]) -> None:
+        """Let `receive` answer a method with its encoded reply. `invoke` passes its calls to `forward`."""
+        hosted = self._methods[method.target]
+        hosted.call, hosted.encode, hosted.keeps_replies = receive, bytes, False
+        self._forwards[method] = forward
+
+    def handlers(self) -> Handlers:
+        """Return the functions that a listener of the wire calls."""
+        return Handlers(request=self._request, stream=self._stream, failure=self._failure)
+
+    @property
+    def calls(self) -> int:
+        """How many calls were answered or are being answered."""
+        return sum(hosted.statistics.began for hosted in self._methods.values())
+
+    @property
+    def pending(self) -> int:
+        """How many calls are being answered."""
+        return sum(hosted.statistics.pending for hosted in self._methods.values())
+
+    async def run(
+        self,
+        hosted: Hosted,
+        arguments: tuple[Any, ...],
+        here: Call,
+        finish: Callable[[Any], Any],
+        *,
+        limited: bool = True,
+    ) -> Any:
+        """Run a method for the call `here`, which becomes the current one, and return `finish(result)`.
+
+        The caller enforces the deadline. Only a `limited` call is subject to the limits of the service.
+        Raises what the method and `finish` raise, and `Overloaded` or `DeadlineExceeded`, both not applied,
+        if the limits do not admit the call.
+        """
+        _set_current(here)
+        if hosted.limiters and limited:
+            return await self._run_limited(hosted, arguments, here, finish)
+        statistics, time = hosted.statistics, self._time
+        began, failure = time(), ""
+        statistics.began += 1
+        try:
+            if hosted.keeps_replies and here.metadata is not None:
+                return finish(await self._run_once(hosted, arguments, here.metadata))
+            return finish(await hosted.call(*arguments))
+        except Redirect:
+            raise
+        except Exception as error:
+            correct_outcome(error, self._errors, here)
+            log_undeclared(error, self._errors, hosted.spec.target, here)
+            statistics.failed(self._code(error))
+            failure = self._spans.failure(error)
+            raise
+        except asyncio.CancelledError as error:
+            if _is_stray():
+                log_undeclared(error, self._errors, hosted.spec.target, here)
+                raise _cancelled(hosted) from error
+            if self._is_late(here):
+                statistics.failed(DeadlineExceeded.code)
+                failure = DeadlineExceeded.__name__
+            raise
+        finally:  # As `statistics.ended` does, without a call.
+            seconds = time() - began
+            statistics.seconds += seconds
+            statistics.counts[bisect_left(LATENCY_BUCKETS_S, seconds)] += 1
+            if failure or seconds > self._slow_s:
+                self._spans.notable(hosted.spec, here, seconds, failure)
+
+    async def _run_limited(
+        self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]
+    ) -> Any:
+        """Run a method as soon as its limiters admit the call."""
+        await self._enter(hosted, here.deadline)
+        began, took_s, dropped = self._time(), None, False
+        try:
+            result = await Dispatcher.run(self, hosted, arguments, here, finish, limited=False)
+            took_s = self._time() - began
+        except (Overloaded, DeadlineExceeded, TimeoutError):
+            dropped = True  # A call that takes too long is a sign of overload.
+            raise
+        except asyncio.CancelledError:
+            dropped = self._is_late(here)
+            raise
+        finally:
+            for limiter in hosted.limiters:
+                limiter.leave(took_s, dropped=dropped)
+        return result
+
+    def _is_late(self, here: Call) -> bool:
+        """Return whether a call was cancelled because its deadline has passed."""
+        return here.deadline is not None and self._loop_time() >= here.deadline - _TICK_S
+
+    async def iterate(
+        self,
+        hosted: Hosted,
+        arguments: tuple[Any, ...],
+        here: Call,
+        finish: Callable[[Any], Any],
+        *,
+        until: float | None,
+    ) -> AsyncGenerator[Any, None]:
+        """Run a streaming method for the call `here`, and yield `finish(item)` for each of its items.
+
+        Raises what the method raises, and `DeadlineExceeded` at `until`, a time of the loop's clock.
+        """
+        statistics = hosted.statistics
+        began = self._time()
+        statistics.began += 1
+        try:
+            # `inner` differs from `here` while the method yields within `acting_as` or the like.
+            items, inner = hosted.call(*arguments), here
+            try:
+                while True:
+                    # A generator runs in the context of the code that asks for the next item.
+                    token = _set_current(inner)
+                    try:
+                        item = finish(await self.cutoff.next(items, hosted.spec, until))
+                    except StopAsyncIteration:
+                        return
+                    finally:
+                        inner = CURRENT.get()
+                        CURRENT.reset(token)
+                    yield item
+            finally:
+                token = _set_current(inner)  # Its cleanup acts for the same principal.
+                try:
+                    await items.aclose()
+                finally:
+                    CURRENT.reset(token)
+        except Exception as error:
+            correct_outcome(error, self._errors, here)
+            log_undeclared(error, self._errors, hosted.spec.target, here)
+            statistics.failed(self._code(error))
+            raise
+        except asyncio.CancelledError as error:
+            if _is_stray():
+                log_undeclared(error, self._errors, hosted.spec.target, here)
+                raise _cancelled(hosted) from error
+            raise
+        finally:
+            statistics.ended(self._time() - began)
+
+    async def invoke(
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Session | None = None,
+    ) -> Any:
+        """Call a hosted method with typed arguments (either Struct of `method`) and return its result.
+
+        Raises what the method raises, and `DeadlineExceeded` after `timeout_s`.
+        """
+        until = self._loop_time() + timeout_s
+        here = Call(self._node, self._bindings, until, metadata, session=session)
+        run = partial(self.run, self._methods[method.target], _astuple(arguments), here, _unchanged)
+        if method in self._forwards:
+            run = partial(self._forwards[method], method, _astuple(arguments), here)
+        work = self._spans.serve(run, method, here, "internal")
+        return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
+
+    def stream(
+        self,
+        method: MethodSpec,
+        arguments: Any,
+        *,
+        timeout_s: float,
+        metadata: Metadata | None,
+        session: Session | None = None,
+    ) -> AsyncIterator[Any]:
+        """Call a hosted streaming method with typed arguments and iterate over its items."""
+        until = self._loop_time() + timeout_s
+        here = Call(self._node, self._bindings, until, metadata, session=session)
+        items = self.iterate(self._methods[method.target], _astuple(arguments), here, _unchanged, until=until)
+        return self._spans.stream(items, method, here, "internal")
+
+    # The wire calls the two below for every request, each in a context of its own, and enforces the deadline.
+
+    def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
+        accepted = self._unary.get(request.target) or self._resolve(request.target, streaming=False)
+        if accepted is None:
+            return self._answer_control(request.target, request.body)
+        hosted, decode = accepted
+        try:
+            arguments = decode(request.body)
+        except (*UNREADABLE, NotFound) as error:
+            raise self._unreadable(hosted, request.target, error) from error
+        sent = request.metadata
+        here = Call(self._node, self._bindings, request.deadline, sent)
+        if not self._inspects_all and (sent is None or not (sent.traceparent or sent.wants_causal)):
+            return self.run(hosted, arguments, here, hosted.encode)
+        work = self._spans.serve(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
+        if self._in_session(here):
+            from ...kernel.sessions.calls import answer
+
+            return answer(here, work, self._failure)
+        return work
+
+    def _in_session(self, here: Call) -> bool:
+        """A node without causal maps still passes on the session of its caller."""
+        return self._sessions or (here.metadata is not None and here.metadata.wants_causal)
+
+    async def _answer_control(self, target: str, body: bytes) -> bytes:
+        answer = await self._control.reply(target, body)
+        if answer is None:
+            raise self._unknown(target, streaming=False)
+        return answer
+
+    def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
+        hosted, arguments = self.accept(request.target, request.body, streaming=True)
+        here = Call(self._node, self._bindings, request.deadline, request.metadata)
+        items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
+        items = self._spans.stream(items, hosted.spec, here)
+        if self._in_session(here):
+            from ...kernel.sessions.calls import answer_stream
+
+            return answer_stream(here, items, self._failure)
+        return items
+
+    def accept(self, target: str, body: bytes, *, streaming: bool = False) -> tuple[Hosted, tuple[Any, ...]]:
+        """Return the method and the arguments of a call; raise a refusal if this node does not know them."""
+        known = self._streams if streaming else self._unary
+        accepted = known.get(target) or self._resolve(target, streaming=streaming)
+        if accepted is None:
+            raise self._unknown(target, streaming=streaming)
+        hosted, decode = accepted
+        try:
+            return hosted, decode(body)
+        except (*UNREADABLE, NotFound) as error:
+            raise self._unreadable(hosted, target, error) from error
+
+    def _resolve(self, target: str, *, streaming: bool) -> Accepted | None:
+        """Return how calls to `target` are read, or None if there is no such method."""
+        hosted = self._methods.get(target.partition("(")[0])
+        if hosted is None or hosted.spec.streaming != streaming:
+            return None
+        try:
+            accepted = hosted, hosted.spec.decoder(target)
+        except NotFound as error:
+            hosted.statistics.refused(error.code)
+            raise _refusal(error) from None
+        known = self._streams if streaming else self._unary
+        if len(known) < _MOST_TARGETS:
+            known[target] = accepted
+        return accepted
+
+    def _failure(self, error: BaseException) -> Failure:
+        """Return `error` as it is sent to another process; log it if it arose outside of a method."""
+        if logged_as(error) is None:
+            log_undeclared(error, self._errors, "a request", Call(self._node, self._bindings))
+        return self._errors.to_failure(error)
+
+    @staticmethod
+    def _unreadable(hosted: Hosted, target: str, error: BaseException) -> Failure:
+        """Return the refusal of arguments that are not of the declared types, at least in this version."""
+        refused = error if isinstance(error, NotFound) else hosted.spec.bad_argument(target, str(error))
+        hosted.statistics.refused(refused.code)
+        return _refusal(refused)
+
+    async def _enter(self, hosted: Hosted, deadline: float | None) -> None:
+        """Enter the limiters of a method; raise `Overloaded` or `DeadlineExceeded`, both not applied."""
+        entered: list[Limiter] = []
+        try:
+            for limiter in hosted.limiters:
+                await limiter.enter(hosted.priority, deadline)
+                entered.append(limiter)
+        except BaseException as error:
+            for limiter in entered:
+                limiter.leave(None)
+            if not isinstance(error, CoterieError):
+                raise
+            # The call did not begin. `retry_after_s` lets the caller go to another node.
+            if isinstance(error, Overloaded) and error.retry_after_s is None:
+                error.retry_after_s = _COME_BACK_S
+            hosted.statistics.refused(error.code)
+            if isinstance(error, Overloaded):
+                self._operations.event(PolicyEvent(PolicyEventKind.SHED, hosted.spec.target))
+            raise
+
+    async def _run_once(self, hosted: Hosted, arguments: tuple[Any, ...], metadata: Metadata) -> Any:
+        """Run an idempotent method, or return the reply that the first call with the same key had."""
+        key, ledger = metadata.idempotency_key, self._ledger
+        if key is None or ledger is None:
+            return await hosted.call(*arguments)
+
+        async def work(execution: Execution) -> bytes:
+            CURRENT.get().execution = execution
+            with self._operations.begin("execute", hosted.spec.target, key):
+                reply = hosted.encode(await hosted.call(*arguments))
+            return reply if ledger.results is None else await ledger.results.keep(reply)
+
+        kept = await ledger.run(hosted.spec, key, arguments, work)
+        return hosted.spec.decode_result(kept if ledger.results is None else await ledger.results.read(kept))
+
+    def _unknown(self, target: str, *, streaming: bool) -> Failure:
+        target = target.partition("(")[0]
+        hosted = self._methods.get(target)
+        if hosted is not None:
+            kind = "one result" if streaming else "a stream"
+            return _refusal(InvalidArgument(f"{target} returns {kind}; the caller expected otherwise"))
+        near = most_similar(target, self._methods)
+        hint = f"did you mean {near}?" if near else f"it has: {', '.join(sorted(self._methods)) or 'none'}"
+        return _refusal(NotFound(f"the node {self._node!r} has no method {target!r}", hint=hint))
+
+    def _code(self, error: BaseException) -> str:
+        """Return the code under which an error is counted."""
+        found = self._errors.find(error)
+        if found is not None:
+            return found[0]
+        return error.code if isinstance(error, CoterieError) else "internal"
+
+    @property
+    def statistics(self) -> dict[str, MethodStatistics]:
+        """What each method has done, by its target."""
+        return {name: hosted.statistics for name, hosted in self._methods.items()}
+
+    def collect(self) -> Iterable[Family]:
+        """Return failures and calls under way by method, and limits by service."""
+        return call_families(self.statistics, self.limiters)
+
+
+def _refusal(error: CoterieError) -> Failure:
+    """Return `error` as the answer to a call that has reached no method: another node may be asked."""
+    return Failure(
+        error.code, error.message, hint=error.hint or "", outcome=Outcome.NOT_APPLIED, refused=True
+    )
+
+
+def _is_stray() -> bool:
+    """Return whether a `CancelledError` was raised although nobody has cancelled the running task."""
+    task = asyncio.current_task()
+    return task is not None and not task.cancelling()
+
+
+def _cancelled(hosted: Hosted) -> RemoteError:
+    """Return the error for a method that has ended with a `CancelledError` that nobody has asked for."""
+    hosted.statistics.failed(RemoteError.code)
+    return RemoteError(
+        f"{hosted.spec.target} waited for something that was cancelled",
+        type_name=asyncio.CancelledError.__name__,
+    )
+
+
+def _unchanged(result: Any) -> Any:
+    return result

@@ -1,0 +1,100 @@
+"""Whether a call that has failed may have had an effect."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable
+from typing import Any
+
+from ...errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ...kernel.telemetry.logs import mark_logged
+from ...ports.context import CURRENT, Call
+from ...ports.wire import Failure
+from ..resilience.stepping import within
+from .registry import ErrorRegistry
+from .spec import MethodSpec
+
+__all__ = ["Redirect", "StreamCutoff", "correct_outcome", "log_undeclared", "too_late"]
+
+_log = logging.getLogger("coterie.services")
+_OURS = __name__.partition(".")[0] + "."
+
+
+class Redirect(Unavailable):
+    """The call belongs elsewhere, and the client resends it. Traces and metrics show no error for that."""
+
+    default_outcome = Outcome.NOT_APPLIED
+
+
+class StreamCutoff:
+    """Ends the streams of a node that shuts down, with an error that tells their readers to reconnect."""
+
+    def __init__(self) -> None:
+        self._ended = False
+        self._waiting: dict[asyncio.Timeout, None] = {}
+
+    def next(
+        self, items: AsyncGenerator[Any, None], method: MethodSpec, until: float | None
+    ) -> Awaitable[Any]:
+        """Wait for the next item. Raises `DeadlineExceeded` at `until`, and `Unavailable` after `end`."""
+        if self._ended:
+            raise self._error(method)
+        return within(items.asend(None), until, lambda: self._error(method), self._waiting)
+
+    def end(self) -> None:
+        """End all streams, including those that are waiting for an item."""
+        self._ended = True
+        for timeout in self._waiting:
+            if not timeout.expired():
+                timeout.reschedule(0)
+
+    def _error(self, method: MethodSpec) -> Exception:
+        if self._ended:
+            return Unavailable(
+                f"the node that streams {method.target} is shutting down", hint="call it again"
+            )
+        return too_late(method, Outcome.UNKNOWN)
+
+
+def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
+    """Return the error for a call whose deadline passed before it started (not applied) or while it ran."""
+    when = "before it started" if outcome is Outcome.NOT_APPLIED else "while it ran"
+    return DeadlineExceeded(f"the deadline of {method.target} was over {when}", outcome=outcome)
+
+
+def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None:
+    """Set the outcome of `error` to unknown if its `not_applied` is not true of the whole call.
+
+    An error of a map or of another service says `not_applied` if that one operation had no effect. If a
+    method lets such an error through, the method may have changed something before. A method that knows
+    better raises an error of its own `from` that one. A declared error keeps its outcome.
+    """
+    if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN or errors.find(error):
+        return
+    if call.acted and _came_through_a_handle(error):
+        error.outcome = Outcome.UNKNOWN
+
+
+def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, call: Call) -> None:
+    """Log an exception of the method `target` in the context of its `call`, unless the app declares it."""
+    if isinstance(error, CoterieError | Failure) or errors.find(error) is not None:
+        return
+    token = CURRENT.set(call)  # A stream fails in the context of its reader.
+    try:
+        _log.error("%s failed: %s: %s", target, type(error).__name__, error, exc_info=error)
+        mark_logged(error)
+    finally:
+        CURRENT.reset(token)
+
+
+def _came_through_a_handle(error: Exception) -> bool:
+    """Return whether the method has called Coterie, and not raised the error itself."""
+    trace, in_method = error.__traceback__, False
+    while trace is not None:
+        ours = trace.tb_frame.f_globals.get("__name__", "").startswith(_OURS)
+        if in_method and ours:
+            return True
+        in_method = in_method or not ours
+        trace = trace.tb_next
+    return False

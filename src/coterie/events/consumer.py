@@ -1,0 +1,436 @@
+"""`Consumer`: runs a group's handler for the events of one partition.
+
+A `Fetcher` fills the lanes of `Progress`. Workers take ready lanes and call the handler, and a `Checkpoint`
+saves what is done. A worker handles one event after the other, so a quick handler costs no task and no timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from operator import attrgetter
+from typing import NoReturn
+
+import msgspec
+
+from ..errors import Conflict, CoterieError, Fenced, Unavailable
+from ..kernel.partitions.groups import Ownership
+from ..kernel.telemetry.logs import unexpected
+from ..ports.background import Background
+from ..ports.log import Stored
+from .checkpoints import Checkpoint, EventExecution
+from .delegation import delegate
+from .fetching import Fetcher
+from .handling import Handler
+from .outages import OUTAGES, outage_pause_s
+from .progress import Lane, Progress
+from .publishing import Publisher
+from .sharing import Rerun, SharedCommits
+
+__all__ = ["Consumer"]
+
+_log = logging.getLogger("coterie.topics")
+
+_TICK_S = 1.0
+"""While events are open, the cursor is saved and the handlers' time is checked so often."""
+_MAX_RECORDS = 250
+"""With so many new records in the journal, the cursor is saved early."""
+_TURN_S = 0.005
+"""After so long, workers give the event loop a turn: it has to renew the node's lease, too."""
+_CANCEL_S = 0.25
+"""How long a cancelled handler is waited for. One that lives longer cannot commit any more."""
+_HERE = ""
+"""In place of an assistant's address: this node."""
+
+
+class Consumer:
+    """Handles the events of the partition that `owner` owns."""
+
+    def __init__(self, owner: Ownership, handler: Handler, publisher: Publisher) -> None:
+        self._owner = owner
+        self._handler = handler
+        self._publisher = publisher
+        self._session: _Session | None = None
+        self._finishing = False
+
+    @property
+    def progress(self) -> Progress | None:
+        """What is done and open at this moment; None until that was loaded."""
+        return None if self._session is None else self._session.progress
+
+    async def run(self) -> None:
+        """Handle events until cancelled. After an error, the next call starts from what the Store has."""
+        await self._owner.settle()
+        checkpoint = Checkpoint(self._owner, self._handler.subscription)
+        progress, still_open = await checkpoint.load(self._publisher)
+        session = _Session(self._owner, self._handler, self._publisher, checkpoint, progress)
+        await session.fetcher.reload(still_open)  # Until then, the cursor would say that they are done.
+        self._session, session.finishing = session, self._finishing
+        try:
+            await session.run()
+        finally:
+            self._session = None
+            self._owner.in_doubt = True
+
+    async def finish(self, within_s: float) -> None:
+        """Start no further handler, wait up to `within_s` for those that run, and save the cursor."""
+        self._finishing = True
+        if self._session is not None:
+            await self._session.finish(within_s)
+
+
+class _Worker(msgspec.Struct, eq=False):
+    """A task that calls the handler on the node at `address`."""
+
+    address: str
+    lane: Lane | None = None
+    """While the handler runs: the lane of its event, or the first lane of its batch."""
+    batch: Mapping[Lane, int] | None = None
+    """How many events of each lane the batch has."""
+    events: Sequence[Stored] = ()
+    generation: int = 0
+    began: float = 0.0
+    interrupted: Exception | None = None
+    """Why the handler was cancelled."""
+
+
+class _Session:
+    """A consumer from loading its progress until it stops."""
+
+    def __init__(
+        self,
+        owner: Ownership,
+        handler: Handler,
+        publisher: Publisher,
+        checkpoint: Checkpoint,
+        progress: Progress,
+    ) -> None:
+        runtime, subscription = owner.groups.runtime, handler.subscription
+        self.progress = progress
+        self.fetcher = Fetcher(publisher, owner.partition, progress, handler, self._dispatch)
+        self.finishing = False
+        self._owner = owner
+        self._handler = handler
+        self._subscription = subscription
+        self._checkpoint = checkpoint
+        self._commits = subscription.transaction is not None
+        self._shared: SharedCommits | None = None
+        if self._commits and not subscription.batches:
+            self._shared = SharedCommits(runtime, handler, checkpoint, progress, self._dispatch)
+        self._loop = asyncio.get_running_loop()
+        self._monotonic = runtime.ports.clock.monotonic  # The loop's time may be in whole milliseconds.
+        self._background = Background(runtime.ports.entropy.random)
+        self._workers: dict[_Worker, asyncio.Task[None]] = {}
+        self._slots: Counter[str] = Counter()
+        """How much of `concurrency` is in use on each node: by workers, and by events that met an outage."""
+        self._context = copy_context()
+        """For new workers: they must not inherit the context variables of the worker that starts them."""
+        self._dispatching = False
+        self._turn_ends = 0.0
+        self._ticker: asyncio.TimerHandle | None = None
+        self._changed, self._save_due = asyncio.Event(), asyncio.Event()
+        self._save_at_records = _MAX_RECORDS
+        self._ended: asyncio.Future[BaseException] = self._loop.create_future()
+
+    async def run(self) -> NoReturn:
+        tasks = {
+            "reading": self.fetcher.follow,
+            "rereading": self.fetcher.resume,
+            "saving": self._keep_saving,
+        }
+        if self._shared is not None:
+            tasks["committing for"] = self._shared.run
+        for what, work in tasks.items():
+            name = f"{what} partition {self._owner.partition} of {self._subscription.name}"
+            self._background.run(name, partial(self._guarded, work))
+        self._dispatch()
+        try:
+            raise await self._ended
+        finally:
+            self.finishing = True
+            if self._ticker is not None:
+                self._ticker.cancel()
+            if self._shared is not None:
+                self._shared.end_operations(asyncio.CancelledError())
+            # A second cancellation must not stop these before they have begun.
+            await asyncio.shield(asyncio.gather(self._cancel_workers(), self._background.stop()))
+
+    async def finish(self, within_s: float) -> None:
+        self.finishing = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                if self._workers:
+                    await asyncio.wait(self._workers.values())
+                if self._shared is not None:
+                    await self._shared.flushed()
+        await self._cancel_workers()
+        if not self._ended.done():
+            await self._checkpoint.save(self.progress)
+
+    async def _cancel_workers(self) -> None:
+        tasks = tuple(self._workers.values())
+        for task in tasks:
+            task.cancel()
+        if tasks and (await asyncio.wait(tasks, timeout=_CANCEL_S))[1]:
+            _log.warning("%s: a handler was cancelled, and still runs", self._subscription.name)
+
+    async def _guarded(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Run `work`. After an outage it runs again by itself. Any other error ends the session."""
+        try:
+            await work()
+        except OUTAGES:
+            raise
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._end(error)
+
+    def _end(self, error: Exception) -> None:
+        self.finishing = True
+        if not self._ended.done():
+            self._ended.set_result(error)
+
+    # Workers.
+
+    def _has_work(self) -> bool:
+        return bool(self.progress.ready) and not self.finishing and not (self._shared and self._shared.closed)
+
+    def _assistants(self) -> Sequence[str]:
+        return self._owner.groups.assistants(self._owner) if self._subscription.delegates else ()
+
+    def _dispatch(self) -> None:
+        """React to a change in the lanes: read on, save, or start workers."""
+        self.fetcher.wake()
+        self._changed.set()
+        if self._ticker is None and not self.finishing:
+            self._ticker = self._loop.call_later(min(_TICK_S, self._subscription.timeout_s), self._tick)
+        if len(self._checkpoint.journal.keys) >= self._save_at_records:
+            self._save_due.set()
+        if not self._dispatching:
+            self._start_workers()
+
+    def _start_workers(self) -> None:
+        """Start one worker, and more in each turn of the event loop in which events still wait."""
+        self._dispatching, self._turn_ends = False, 0.0
+        if not self._has_work():
+            return
+        slots = self._slots
+        for address in (_HERE, *self._assistants()):
+            free = self._subscription.concurrency - slots[address]
+            for _ in range(min(free, max(1, slots[address] ** 2), len(self.progress.ready))):
+                worker = _Worker(address)
+                self._workers[worker] = self._loop.create_task(
+                    self._work(worker), name="coterie-handler", context=self._context.copy()
+                )
+                slots[address] += 1
+                self._dispatching = True
+        if self._dispatching:
+            self._loop.call_soon(self._start_workers)
+
+    async def _work(self, worker: _Worker) -> None:
+        """Handle events until none is ready, one fails, or the turn is over."""
+        try:
+            if (failure := await self._attempt(worker)) is not None:
+                await self._recover(worker, failure)
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._end(error)
+        finally:
+            del self._workers[worker]
+            self._slots[worker.address] -= 1
+            self._dispatch()
+
+    async def _attempt(self, worker: _Worker) -> Exception | None:
+        """Let a worker call the handler, and return the handler's error if there is one."""
+        try:
+            if self._subscription.batches or worker.address:
+                await self._handle_once(worker)
+            else:
+                await self._handle_each(worker)
+        except asyncio.CancelledError as cancelled:
+            if self.finishing or worker.lane is None:
+                raise
+            self._workers[worker].uncancel()
+            failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
+            failure.__cause__ = cancelled  # Its traceback shows where the handler was.
+            return failure
+        except Exception as error:  # noqa: BLE001 - the program's own code runs here
+            return error
+        return None
+
+    async def _handle_each(self, worker: _Worker) -> None:
+        """Handle one event after the other on this node. This is the hot path."""
+        progress, owner, shared, journal = self.progress, self._owner, self._shared, self._checkpoint.journal
+        call, time, handled = self._handler.call, self._loop.time, 0
+        ended, monotonic = self._handler.meter.ended, self._monotonic
+        began = monotonic()
+        try:
+            while progress.ready and not (self.finishing or worker.interrupted or (shared and shared.closed)):
+                worker.began, worker.generation = time(), owner.version
+                if worker.began > self._turn_ends:
+                    if self._turn_ends:
+                        return
+                    self._turn_ends = worker.began + _TURN_S
+                lane = worker.lane = progress.ready.popleft()
+                events = worker.events = (lane.events[lane.staged],)
+                if shared is not None and shared.accepts(lane):
+                    await shared.call(owner.partition, lane)
+                else:
+                    await call(
+                        owner.partition, EventExecution(journal, events, self._commits), lane.failures + 1
+                    )
+                    progress.done(lane)
+                    handled += 1
+                    if shared is not None:
+                        shared.group.forget()
+                progress.release(lane)
+                ended((now := monotonic()) - began)
+                began = now
+        except BaseException:
+            ended(monotonic() - began)
+            raise
+        finally:
+            self._handler.count("handled", handled)
+
+    async def _handle_once(self, worker: _Worker) -> None:
+        """Handle one batch, or let an assistant handle one event."""
+        progress, owner = self.progress, self._owner
+        if progress.ready and not progress.ready[0].alone:
+            await self._linger()
+        if not self._has_work():
+            return
+        batch = worker.batch = progress.take_batch(self._subscription.most)
+        lane = worker.lane = next(iter(batch))
+        events = worker.events = [event for each, count in batch.items() for event in each.events[:count]]
+        events.sort(key=attrgetter("offset"))
+        worker.began, worker.generation = self._loop.time(), owner.version
+        began = self._monotonic()
+        try:
+            if worker.address:
+                await delegate(worker.address, owner, self._checkpoint, events, lane.failures + 1)
+            else:
+                execution = EventExecution(self._checkpoint.journal, events, self._commits)
+                await self._handler.call(owner.partition, execution, lane.failures + 1)
+        finally:
+            self._handler.meter.ended(self._monotonic() - began)
+        self._done(batch)
+
+    async def _linger(self) -> None:
+        """Wait until a batch is full, for up to `within_s`."""
+        subscription, progress = self._subscription, self.progress
+        with suppress(TimeoutError):
+            async with asyncio.timeout(subscription.within_s):
+                while progress.count < subscription.most and progress.load < 1:
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    def _done(self, lanes: Mapping[Lane, int]) -> None:
+        progress = self.progress
+        for lane, count in lanes.items():
+            for _ in range(count):
+                progress.done(lane)
+            progress.release(lane)
+            self._handler.count("handled", count)
+
+    # Failures.
+
+    async def _recover(self, worker: _Worker, error: Exception) -> None:
+        """Decide what becomes of the events whose handler has raised `error`."""
+        lane, worker.lane = worker.lane, None
+        if lane is None:
+            raise error
+        lanes, events, rerun = worker.batch or {lane: 1}, worker.events, isinstance(error, Rerun)
+        if self._shared is not None and not rerun:
+            await self._shared.flushed()
+            rerun = lane.events[0] is not events[0]  # An earlier event of the key has not committed.
+        if await self._checkpoint.resolve(events, error):
+            self._done(lanes)
+        elif rerun or (isinstance(error, Fenced) and worker.generation != self._owner.version):
+            self._release(lanes)
+        elif isinstance(error, OUTAGES) or (type(error) is Conflict and self._subscription.gives == "events"):
+            self._wait_out(worker.address, lanes, error)  # A view must not lose an event to contention.
+        elif len(events) > 1:
+            text = "%s: a batch failed; retrying each event alone: %r"
+            _log.warning(text, self._subscription.name, error, exc_info=unexpected(error))
+            for each, count in lanes.items():
+                each.alone = count
+            self._release(lanes)
+        else:
+            await self._retry_or_give_up(lane, error)
+
+    def _wait_out(self, address: str, lanes: Mapping[Lane, int], outage: Exception) -> None:
+        """Retry after a pause. Meanwhile the events keep their slot, so that an outage slows the consumer."""
+
+        def retry() -> None:
+            self._slots[address] -= 1
+            self._release(lanes)
+
+        lane = next(iter(lanes))
+        self.progress.fail(lane)
+        lane.outages += 1
+        if self._slots.total() == len(self._workers):  # Otherwise an event that waits has said so.
+            _log.warning("%s waits for an outage to end: %r", self._subscription.name, outage)
+        self._slots[address] += 1
+        self._loop.call_later(outage_pause_s(lane.outages), retry)
+
+    async def _retry_or_give_up(self, lane: Lane, error: Exception) -> None:
+        partition, event = self._owner.partition, lane.events[0]
+        self.progress.fail(lane)
+        lane.failures += 1
+        pause_s = self._handler.failed(partition, event, lane.failures, error)
+        if pause_s is not None:
+            self._loop.call_later(pause_s, self._release, (lane,))
+            return
+        commit = partial(self._checkpoint.commit_done, event)
+        try:
+            await self._handler.give_up(partition, event, lane.failures, error, commit)
+        except CoterieError as refused:  # The dead letters have no room for it.
+            self._wait_out(_HERE, {lane: 1}, refused)
+        else:
+            self.progress.done(lane)
+            self.progress.release(lane)
+
+    def _release(self, lanes: Iterable[Lane]) -> None:
+        for lane in lanes:
+            self.progress.release(lane)
+        self._dispatch()
+
+    # The clock.
+
+    def _tick(self) -> None:
+        self._ticker = None
+        self._save_due.set()
+        for worker, task in self._workers.items():
+            self._supervise(worker, task)
+        if self.progress.count:
+            self._dispatch()
+
+    def _supervise(self, worker: _Worker, task: asyncio.Task[None]) -> None:
+        """Cancel a handler whose time is up, and let other keys pass a slow one."""
+        if worker.lane is None:
+            return
+        subscription, took_s = self._subscription, self._loop.time() - worker.began
+        if took_s >= _TICK_S and not subscription.batches:
+            self.progress.stuck[worker.lane.key] = worker.lane
+        if took_s >= subscription.timeout_s:
+            if worker.interrupted is not None:
+                _log.error("%s: a handler ignores its cancellation, and blocks its key", subscription.name)
+            worker.interrupted = TimeoutError(
+                f"the handler did not end within {subscription.timeout_s:g} s, and was cancelled; "
+                "raise timeout_s, or start a workflow for long work"
+            )
+        elif worker.address and not self._owner.groups.is_member(worker.address):
+            worker.interrupted = Unavailable(f"the node at {worker.address} has left the cluster")
+        else:
+            return
+        worker.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.
+        task.cancel()
+
+    async def _keep_saving(self) -> NoReturn:
+        while True:
+            self._save_due.clear()
+            await self._checkpoint.save(self.progress)
+            self._save_at_records = len(self._checkpoint.journal.keys) + _MAX_RECORDS
+            await self._save_due.wait()

@@ -1,0 +1,125 @@
+"""Dead letters as an operator sees them: each is open until it is replayed or dropped.
+
+A Log cannot delete single records, so a marker in the Store says that a letter is resolved. A replay writes
+the marker in the commit that publishes the event again. So it happens once, however often it is attempted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import msgspec
+
+from ..errors import Conflict, TooLarge
+from ..kernel import Runtime, read_all
+from ..ports.log import Bounds, Record, Stored
+from ..ports.store import ABSENT, Check, Commit, Put
+from .events import ID, OMITTED, ONLY, header, number_of
+from .keys import Keys
+from .publishing import Publisher
+from .reading import Position
+from .subscription import Subscription
+from .topic import Topic
+
+__all__ = ["DeadLetter", "DeadLetters", "records_within"]
+
+_PAGE = 200
+_FAILURE = frozenset({"topic", "group", "partition", "offset", "attempts", "error", "trace"})
+"""The headers that follow the event's own, which may have the same names."""
+
+
+class DeadLetter(msgspec.Struct, frozen=True):
+    """An event that `group` has given up. Its `id` is the partition and offset that it had: `3:17`."""
+
+    id: str
+    group: str
+    stored: Stored
+    marker: str
+    """The key that exists once the letter is resolved."""
+
+
+class DeadLetters:
+    """The dead letters of all groups of `topic`, wherever the groups send them."""
+
+    def __init__(self, runtime: Runtime, topic: Topic[Any]) -> None:
+        self._runtime = runtime
+        self._store = runtime.ports.store
+        self._topic = topic
+        groups = (each for each in runtime.app.declared(Subscription).values() if each.topic is topic)
+        self._sources = dict.fromkeys([topic.dead_letters, *filter(None, (g.dead_letter for g in groups))])
+
+    async def open(self) -> AsyncGenerator[DeadLetter, None]:
+        """Yield the letters that are open now, the oldest of each partition first."""
+        for publisher, partition, prefix, bounds in await self._partitions():
+            resolved = {entry.key for entry in await read_all(self._store, prefix)}
+            async for stored in records_within(publisher, partition, bounds):
+                facts = dict(stored.record.headers)
+                # A restored Log reuses offsets, but not outbox numbers.
+                marker = f"{prefix}{stored.offset:016}/{number_of(stored.record)}"
+                ours = facts.keys() >= _FAILURE and facts["topic"] == self._topic.name
+                if ours and marker not in resolved:
+                    id_ = f"{facts['partition']}:{facts['offset']}"
+                    yield DeadLetter(id_, facts["group"], stored, marker)
+
+    async def replay(self, letter: DeadLetter) -> bool:
+        """Publish the event again under its old id, for its group only. False if it is already resolved."""
+        publisher: Publisher = self._runtime.bindings[self._topic]
+        record = letter.stored.record
+        if header(record, OMITTED):
+            raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
+        own = record.headers[: max(at for at, (name, _) in enumerate(record.headers) if name == "topic")]
+        id_ = dict(own).get(ID) or f"{self._topic.name}/{letter.id.replace(':', '/')}"
+        headers = (*(each for each in own if each[0] != ID), (ONLY, letter.group))
+        put, partition = publisher.stage(Record(record.value, record.key, headers), id_=id_)
+        done = await self._resolve(letter, put)
+        publisher.wake(partition)
+        return done
+
+    async def drop(self, letter: DeadLetter) -> bool:
+        """Resolve a letter without handling it. False if it is already resolved."""
+        return await self._resolve(letter)
+
+    async def prune(self) -> None:
+        """Delete the markers of letters that retention has deleted."""
+        size = self._store.guarantees.max_commit_keys
+        for _, _, prefix, bounds in await self._partitions():
+            entries = await read_all(self._store, prefix)
+            stale = tuple(entry.key for entry in entries if entry.key < f"{prefix}{bounds.first:016}")
+            for first in range(0, len(stale), size):
+                await self._store.commit(Commit((), stale[first : first + size]))
+
+    async def _resolve(self, letter: DeadLetter, *puts: Put) -> bool:
+        try:
+            marker = letter.marker
+            await self._store.commit(Commit((Put(marker, b""), *puts), (), (Check(marker, ABSENT),)))
+        except Conflict:
+            return False
+        return True
+
+    async def _partitions(self) -> list[tuple[Publisher, int, str, Bounds]]:
+        """Return each partition that may hold letters, with the prefix of its markers and its bounds."""
+        keys, found = Keys(self._runtime.app.name), []
+        for source in self._sources:
+            publisher: Publisher = self._runtime.bindings[source]
+            await publisher.create()
+            for partition in range(source.partitions):
+                bounds = await publisher.log.bounds(publisher.name, partition)
+                found.append((publisher, partition, keys.resolved(source.name, partition), bounds))
+        return found
+
+
+async def records_within(
+    publisher: Publisher, partition: int, bounds: Bounds
+) -> AsyncGenerator[Stored, None]:
+    """Yield the records within `bounds`, without the relay's duplicates."""
+    position = Position(bounds.first)
+    while position.offset < bounds.next:
+        segment = await publisher.log.read(publisher.name, partition, position.offset, limit=_PAGE)
+        if segment.next_offset <= position.offset:
+            return
+        for stored in segment.records:
+            if stored.offset < bounds.next and not position.repeats(stored):
+                yield stored
+            position = position.after(stored)
+        position = Position(segment.next_offset, position.number)

@@ -1,0 +1,164 @@
+"""How an app declares topics."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from ..errors import InvalidConfiguration
+from ..kernel.declarations import Declarations
+from ..kernel.rules import Who
+from ..ports.codec import EncryptionKeys
+from ..state.strong import StrongMap, Transaction
+from .formats import Format
+from .subscription import Subscription
+from .topic import Topic
+from .views import Join, Sliding, Source, Tumbling, View, fold_over
+
+__all__ = ["TopicDeclarations"]
+
+E = TypeVar("E")
+F = TypeVar("F")
+V = TypeVar("V")
+
+
+class TopicDeclarations(Declarations):
+    """The methods of an app that declare topics."""
+
+    @property
+    def topics(self) -> Mapping[str, Topic[Any]]:
+        """The topics, by name."""
+        return self.declared(Topic)
+
+    @property
+    def subscriptions(self) -> Mapping[str, Subscription[Any]]:
+        """The handlers of events, by group and topic: `shipping/orders`."""
+        return self.declared(Subscription)
+
+    @property
+    def views(self) -> Mapping[str, View]:
+        """The views and joins, by name. A view has the name of its map."""
+        return self.declared(View)
+
+    def topic(
+        self,
+        name: str,
+        tp: type[E],
+        *,
+        key: Callable[[E], str] | None = None,
+        partitions: int = 0,
+        retention_s: float = 7 * 86400.0,
+        at: str = "",
+        format: Format | None = None,  # noqa: A002
+        publish: Who | None = None,
+        subscribe: Who | None = None,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+    ) -> Topic[E]:
+        """Declare a topic of events of type `tp`, which are kept for `retention_s`.
+
+        Events with the same `key` are handled in the order in which they were published. Up to `partitions`
+        nodes share the work of a group. That number cannot be changed later.
+
+        With `at`, the topic belongs to programs that know nothing of Coterie: `kafka://host:9092/clicks`, or
+        `nats://host:4222/shop.clicks`. Then its owner decides on partitions and retention, and events are
+        JSON unless `format` says otherwise.
+
+        `publish` says who may publish. `subscribe` says who may `read` it, or follow it over HTTP.
+        With `encrypt`, values are stored encrypted. With `per_tenant`, each event belongs to the tenant that
+        published it: handlers run for that tenant, and `read` shows it to no other.
+        """
+        partitions = partitions or (1 if at else 16)
+        topic = Topic(
+            name,
+            tp,
+            key=key,
+            partitions=partitions,
+            retention_s=retention_s,
+            subscribe=partial(self.declare, "subscription"),
+            at=at,
+            format=format,
+            encrypt=encrypt,
+            per_tenant=per_tenant,
+        )
+        for other in self.topics.values():
+            if other.dead_letters.name == name or other.name == topic.dead_letters.name:
+                raise InvalidConfiguration(
+                    f"one of {other!r} and {topic!r} has the name of the other's dead letters",
+                    hint="use the topic's attribute dead_letters, or choose another name",
+                )
+        self.restrict("publish", name, publish)
+        self.restrict("subscribe", name, subscribe)
+        self.features.add("topics")
+        return self.declare("topic", topic)
+
+    def view(
+        self,
+        topic: Topic[E],
+        *,
+        into: StrongMap[V],
+        fold: Callable[[V, E], V],
+        initial: V,
+        key: Callable[[E], str] | None = None,
+        window: Tumbling | Sliding | None = None,
+        at: Callable[[E], datetime] | None = None,
+        then: Callable[[Transaction, str, V], Awaitable[None] | None] | None = None,
+        version: int = 1,
+    ) -> View:
+        """Keep the `fold` of each key's events in the map `into`. Each event counts exactly once.
+
+        `key` defaults to the topic's key. A `window` goes by the time that `at` returns, or else by the time
+        of publishing. `then(txn, key, value)` commits together with each new value; with a `Tumbling` window,
+        once when the window closes. An event that is late, or for which a function raises, is dead-lettered.
+
+        Raise `version` whenever the computation changes. The nodes then rebuild the view from the events that
+        the topic still keeps, and replace the map's values once they have caught up.
+
+        Raises `InvalidConfiguration` if there is no key, or if the map already has a view, and
+        `InvalidArgument` if `initial` is not of the map's type.
+        """
+        _check_viewable(topic, into)
+        sources = [Source(topic, key, at)]
+        operator = fold_over(window)(sources, into, fold, into.encode(initial), then, window)
+        return self._declare_view(View(into.name, operator, into, version))
+
+    def join(
+        self,
+        name: str,
+        left: Topic[E],
+        right: Topic[F],
+        *,
+        window: Sliding,
+        then: Callable[[Transaction, E, F], Awaitable[None] | None],
+        unmatched: Callable[[Transaction, E], Awaitable[None] | None] | None = None,
+        left_key: Callable[[E], str] | None = None,
+        right_key: Callable[[F], str] | None = None,
+        left_at: Callable[[E], datetime] | None = None,
+        right_at: Callable[[F], datetime] | None = None,
+        version: int = 1,
+    ) -> View:
+        """Call `then(txn, left, right)` for any two events with the same key less than a `window` apart.
+
+        `unmatched(txn, left)` gets each left event whose window closes without a partner. What both write and
+        publish happens exactly once. Keys, times, `version` and errors are as for `view`.
+        """
+        _check_viewable(left, right)
+        sources = [Source(left, left_key, left_at), Source(right, right_key, right_at)]
+        return self._declare_view(View(name, Join(sources, window, then, unmatched), None, version))
+
+    def _declare_view(self, view: View) -> View:
+        self.declare("view", view)
+        for subscription in view.subscriptions:
+            self.declare("subscription", subscription)
+        return view
+
+
+def _check_viewable(*parts: Topic[Any] | StrongMap[Any]) -> None:
+    for part in parts:
+        if part.encrypt is not None or part.per_tenant:
+            raise InvalidConfiguration(
+                f"a view or join cannot use {part!r}: its own state is neither encrypted nor kept per tenant",
+                hint="update the map in a subscriber that takes a transaction",
+            )

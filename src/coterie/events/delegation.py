@@ -1,0 +1,96 @@
+"""More nodes than partitions: where order does not matter, an owner lets idle nodes run its handlers.
+
+The owner still reads the partition, retries, and keeps the cursor. It sends each event with its generation,
+and the assistant commits under that. So effects happen once in the same way as on the owner.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Sequence
+
+import msgspec
+
+from ..errors import Fenced, Outcome, Unavailable
+from ..kernel import Runtime, ask
+from ..kernel.partitions.groups import Ownership
+from ..kernel.telemetry.logs import mark_logged, redact, unexpected
+from ..ports.log import Stored
+from ..ports.store import Check, Fence
+from .checkpoints import Checkpoint, EventExecution, open_journal
+from .handling import Handler, Undecodable
+from .keys import Keys
+from .outages import OUTAGES
+
+__all__ = ["assist", "delegate"]
+
+_log = logging.getLogger("coterie.topics")
+_MAX_TIMEOUT_S = 86400.0
+
+
+class AssistantError(Exception):
+    """A handler has failed on another node."""
+
+
+class _Task(msgspec.Struct, frozen=True):
+    """Events, and the conditions for the commits of their handler."""
+
+    partition: int
+    events: Sequence[Stored]
+    attempt: int
+    checks: tuple[Check, ...]
+    fences: tuple[Fence, ...] = ()
+
+
+class _Result(msgspec.Struct, frozen=True):
+    records: set[str]
+    """The keys that the handler may have added to the journal."""
+    outcome: str = "handled"
+    """Or a key of `_ERRORS`."""
+    error: str = ""
+    trace: str = ""
+
+
+_ERRORS = {"outage": Unavailable, "fenced": Fenced, "undecodable": Undecodable, "failed": AssistantError}
+
+
+def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
+    """Run the handler on this node whenever the owner of a partition asks for it."""
+    subscription = handler.subscription
+
+    async def handle(task: _Task) -> _Result:
+        journal = open_journal(runtime, keys.done(subscription.name, task.partition), task)
+        execution = EventExecution(journal, task.events, commits=subscription.transaction is not None)
+        try:
+            await handler.call(task.partition, execution, task.attempt)
+        except Exception as error:  # noqa: BLE001 - the owner decides what becomes of the event
+            kinds = (name for name, kind in _ERRORS.items() if isinstance(error, kind))
+            outcome = "outage" if isinstance(error, OUTAGES) else next(kinds, "failed")
+            text = f"{type(error).__name__}: {error}"
+            if outcome == "failed" and unexpected(error) is not None:
+                _log.warning("%s failed: %s", subscription.name, text, exc_info=error)
+            return _Result(journal.keys, outcome, redact(text), redact(traceback.format_exc()))
+        return _Result(journal.keys)
+
+    runtime.control.serve(f"handle {subscription.name}", _Task, handle)
+
+
+async def delegate(
+    address: str, owner: Ownership, checkpoint: Checkpoint, events: Sequence[Stored], attempt: int
+) -> None:
+    """Let the node at `address` handle events, and raise an error like that of its handler."""
+    channel = owner.groups.runtime.channels[address]
+    task = _Task(owner.partition, events, attempt, owner.checks)
+    try:  # The consumer cancels this when the handler's time is up, or the assistant leaves the cluster.
+        result = await ask(channel, f"handle {owner.unit}", _Result, body=task, timeout_s=_MAX_TIMEOUT_S)
+    except BaseException as error:
+        if getattr(error, "outcome", None) is not Outcome.NOT_APPLIED:
+            checkpoint.expect(events)
+        raise
+    checkpoint.journal.keys.update(result.records)
+    if result.outcome != "handled":
+        failure = _ERRORS[result.outcome](result.error)
+        failure.add_note(result.trace)
+        mark_logged(failure)  # By the assistant.
+        raise failure

@@ -1,0 +1,117 @@
+"""Events, and how they are kept in the Log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from ..ports.codec import record_decoder
+from ..ports.external import ESCAPE, TOMBSTONE, as_bytes
+from ..ports.log import Record, Stored
+
+__all__ = [
+    "NUMBER",
+    "ONLY",
+    "Event",
+    "encode",
+    "event_of",
+    "number_of",
+    "read_outgoing",
+]
+
+E = TypeVar("E")
+
+ID = "id"
+NUMBER = "number"
+"""The header with the place of an event among those that came through the outbox. It may be written twice."""
+ONLY = "only"
+"""The header that names the one group that is to get an event again."""
+OMITTED = "coterie-omitted"
+"""The header of a dead letter that only says where its event is, because that is too large to copy."""
+SEEN = "coterie-seen"
+"""The header with the causal context of the publisher."""
+RESERVED = frozenset({NUMBER, ONLY})
+"""The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
+_HIDDEN = RESERVED | {TOMBSTONE[0], SEEN}
+_LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
+"""Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
+
+encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
+
+
+class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
+    """An event with all that is known of it."""
+
+    value: E
+    key: str
+    """Events with the same key are handled in their order."""
+    id: str
+    """The same whenever the event is handled again."""
+    time: datetime
+    """When it was published."""
+    partition: int
+    offset: int
+    attempt: int = 1
+    """How often this node has tried to handle it, with this time."""
+    headers: Mapping[str, str] = {}
+    """The headers as text. If a name is repeated, this has its last value."""
+    raw_headers: tuple[tuple[str, bytes], ...] = ()
+    """All headers in their order, as the bytes that were published."""
+
+    @property
+    def raw_key(self) -> bytes:
+        """The key as the bytes that were published."""
+        return as_bytes(self.key)
+
+
+read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in the outbox")
+
+
+def with_header(record: Record, name: str, text: str) -> Record:
+    """Return a record with one more header."""
+    return Record(record.value, record.key, (*record.headers, (name, text)))
+
+
+def header(record: Record, name: str) -> str:
+    """Return the last value of a header, or an empty string. Coterie adds its own after a program's."""
+    for each, text in reversed(record.headers):
+        if each == name:
+            return text
+    return ""
+
+
+def escaped(name: str) -> str:
+    """Return the name under which a program's header is stored. It is never one of Coterie's own."""
+    ours = name in RESERVED or (name.startswith("coterie-") and name != TOMBSTONE[0])
+    return ESCAPE + name if ours else name
+
+
+def unescaped(name: str) -> str:
+    """Return the name that was given to `escaped`."""
+    return name.removeprefix(ESCAPE)
+
+
+def number_of(record: Record) -> int:
+    """Return the place of an event among those that came through the outbox, or 0."""
+    number = header(record, NUMBER)
+    return int(number) if number.isdecimal() else 0
+
+
+def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
+    """Return an event for its handler."""
+    record = stored.record
+    headers = [(unescaped(name), text) for name, text in record.headers if name not in _HIDDEN]
+    return Event(
+        value=value,
+        key=record.key,
+        id=header(record, ID) or f"{topic}/{partition}/{stored.offset}",
+        time=datetime.fromtimestamp(min(max(stored.time, 0), _LAST_TIME), UTC),
+        partition=partition,
+        offset=stored.offset,
+        attempt=attempt,
+        headers=dict(headers),
+        raw_headers=tuple([(name, as_bytes(text)) for name, text in headers]),
+    )

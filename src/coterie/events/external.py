@@ -1,0 +1,160 @@
+"""`ExternalLog`: lets publishers and consumers treat a topic of other programs like one of the app's own."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from ..errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
+from ..kernel import Runtime
+from ..ports.background import Background
+from ..ports.external import ExternalTopic
+from ..ports.log import Bounds, LogGuarantees, Record, Segment, Stored
+from ..ports.store import ABSENT, Check, Commit, Put
+from .events import ID, RESERVED, escaped, header, unescaped
+from .keys import Keys
+
+if TYPE_CHECKING:
+    from .topic import Topic
+
+__all__ = ["ExternalLog"]
+
+_REFRESH_S = 30.0
+"""How often the broker is asked whether the owner has added partitions."""
+_SIGNED = {f"coterie-{name}": name for name in sorted(RESERVED)}
+"""The reserved headers, by their names on the broker."""
+
+
+class ExternalLog:
+    """A `Log` with one external topic, under any name.
+
+    Consumers skip records because of the `RESERVED` headers. Other programs may copy or forge these, and
+    another app numbers its outbox independently. So on the broker they are signed, with a random secret that
+    the app keeps in its Store. A header counts only for the value and the partition that it was signed for.
+    """
+
+    def __init__(self, runtime: Runtime, keys: Keys, topic: Topic[Any]) -> None:
+        self.external: ExternalTopic = runtime.bindings[ExternalTopic, topic]
+        self._runtime = runtime
+        self._topic = topic
+        self._writer_key = keys.writer(topic.name)
+        self._secret = b""
+        self._found = False
+        """Whether the broker has told the number of partitions."""
+        self._background = Background(runtime.ports.entropy.random)
+
+    @property
+    def guarantees(self) -> LogGuarantees:
+        return self.external.guarantees
+
+    async def open(self) -> None:
+        """Look up what transactions need in order to publish: they cannot wait for it.
+
+        Only a node raises if the broker is down. A caller may never use the topic.
+        """
+        with suppress(*(() if self._runtime.node else (CoterieError,))):
+            await self.create(self._topic.name, self._topic.partitions)
+        self._background.run(f"counting the partitions of {self._topic.name}", self._refresh)
+        with suppress(CoterieError):  # Whoever publishes gets the error. The app may only read.
+            await self._topic.format.prepare()
+
+    async def _refresh(self) -> None:
+        while True:
+            await asyncio.sleep(_REFRESH_S if self._found else 0)
+            await self.create(self._topic.name, self._topic.partitions)
+
+    def partition_of(self, key: str) -> int:
+        """Return the partition to which other programs send `key`, or a random one if it is empty."""
+        if not self._found:
+            raise Unavailable(
+                f"{self._topic!r} was not found on its broker yet",
+                hint="is the broker up, and does the topic exist?",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        count = self._topic.partitions
+        return self.external.partition_of(key, count) if key else self._runtime.ports.entropy.randbelow(count)
+
+    async def create(self, topic: str, partitions: int) -> None:
+        """Create nothing, but check that the topic exists, and note its number of partitions."""
+        found = await self.external.partitions()
+        if found < partitions:
+            raise InvalidConfiguration(
+                f"{self._topic!r} should have {partitions} partitions, but the broker has {found}",
+                hint="leave out partitions=: the owner of an external topic decides on their number",
+            )
+        self._topic.partitions, self._found = found, True
+
+    async def topics(self) -> dict[str, int]:
+        return {self._topic.name: await self.external.partitions()}
+
+    async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
+        await self._load_secret()
+        return await self.external.append(partition, [self._outgoing(partition, each) for each in records])
+
+    async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
+        await self._load_secret()
+        segment = await self.external.read(partition, offset, limit=limit)
+        records = (
+            Stored(each.offset, self._incoming(partition, each.record), each.time)
+            if each.record.headers
+            else each
+            for each in segment.records
+        )
+        return Segment(tuple(records), segment.next_offset)
+
+    async def wait(self, topic: str, partition: int, offset: int) -> None:
+        await self.external.wait(partition, offset)
+
+    async def bounds(self, topic: str, partition: int) -> Bounds:
+        return await self.external.bounds(partition)
+
+    async def trim(self, topic: str, partition: int, before: int) -> None:
+        """Do nothing: the owner decides how long records are kept."""
+
+    async def delete(self, topic: str) -> None:
+        raise Unsupported(f"{self._topic!r} belongs to other programs, so Coterie does not delete it")
+
+    async def close(self) -> None:
+        await self._background.stop()
+
+    async def _load_secret(self) -> None:
+        ports, key = self._runtime.ports, self._writer_key
+        while not self._secret:
+            if (entry := await ports.store.get(key)) is not None:
+                self._secret = entry.value
+                return
+            with suppress(Conflict):  # Another node was first.
+                put = Put(key, ports.entropy.secret(32))
+                await ports.store.commit(Commit((put,), (), (Check(key, ABSENT),)))
+
+    def _signed(self, partition: int, record: Record, name: str, text: str) -> str:
+        """Return the text of a reserved header, followed by its signature."""
+        content = f"{partition} {name} {text!r} ".encode() + record.value
+        return f"{text}.{hmac.digest(self._secret, content, 'sha256')[:12].hex()}"
+
+    def _outgoing(self, partition: int, record: Record) -> Record:
+        """Return a record as the broker gets it."""
+        headers = [
+            (f"coterie-{name}", self._signed(partition, record, name, text))
+            if name in RESERVED
+            else (unescaped(name), text)
+            for name, text in record.headers
+        ]
+        if (name := self._topic.format.id_header) and not header(record, name):
+            headers.append((name, header(record, ID) or self._runtime.ports.entropy.identifier()))
+        return Record(record.value, record.key, tuple(headers))
+
+    def _incoming(self, partition: int, record: Record) -> Record:
+        """Return a record of the broker as consumers get it."""
+        headers = [(escaped(name), text) for name, text in record.headers if name not in _SIGNED]
+        for outer, name in _SIGNED.items():
+            if signed := header(record, outer):
+                text = signed.partition(".")[0]
+                if hmac.compare_digest(signed.encode(), self._signed(partition, record, name, text).encode()):
+                    headers.append((name, text))
+        if not header(record, ID) and (id_ := self._topic.format.id_of(record)):
+            headers.append((ID, id_))
+        return Record(record.value, record.key, tuple(headers))

@@ -1,0 +1,195 @@
+"""How far behind the groups of a topic are, for `coterie topics` and for metrics."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import msgspec
+
+from ..errors import CoterieError
+from ..kernel import Runtime, read_all
+from ..kernel.membership import MembershipBlock
+from ..kernel.partitions.groups import Groups, Ownership
+from ..kernel.telemetry import Family, gauges
+from ..ports.background import Background
+from ..ports.log import Bounds
+from .consumer import Consumer
+from .keys import Keys
+from .native import NativeConsumer
+from .progress import Progress
+from .publishing import Publisher
+from .subscription import Subscription
+from .topic import Topic
+
+__all__ = [
+    "GroupFacts",
+    "LagMetrics",
+    "PartitionFacts",
+    "TopicFacts",
+    "facts_of",
+    "progress_of",
+    "with_rates",
+]
+
+_SAMPLE_S = 10.0
+_LABELS = ("group", "topic", "partition")
+
+
+class PartitionFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a group in one partition, as its consumer has last saved it."""
+
+    partition: int
+    offset: int
+    """The group has handled all events below this offset."""
+    position: int
+    open: int
+    """It has also handled those below `position`, except for this many."""
+    end: int
+    lag: int
+    """How many events it has yet to handle."""
+    oldest_s: float | None
+    """The age of the oldest of them."""
+    expired: bool
+    """Whether retention has deleted events that the group has not handled."""
+    node: str | None
+
+
+class GroupFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a group in all partitions of a topic."""
+
+    group: str
+    lag: int
+    oldest_s: float | None
+    handled_per_s: float | None = None
+    partitions: list[PartitionFacts]
+
+
+class TopicFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a topic holds, and who consumes it."""
+
+    topic: str
+    events: int
+    published_per_s: float | None = None
+    partitions: list[Bounds]
+    groups: list[GroupFacts]
+
+
+async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
+    """Return the facts of a topic, with the groups that the app declares and those that it once did."""
+    publisher: Publisher = runtime.bindings[topic]
+    await publisher.create()
+    names = {each.group for each in runtime.app.declared(Subscription).values() if each.topic is topic}
+    for entry in await read_all(runtime.ports.store, Keys(runtime.app.name).cursors):
+        _, group, of, _ = entry.key.rsplit("/", 3)
+        if of == topic.name:
+            names.add(group)
+    partitions, groups = range(topic.partitions), []
+    bounds = await asyncio.gather(*(publisher.log.bounds(publisher.name, each) for each in partitions))
+    for group in sorted(names):
+        found = await asyncio.gather(*(_partition(runtime, topic, group, each) for each in partitions))
+        oldest_s = max((each.oldest_s for each in found if each.oldest_s is not None), default=None)
+        lag = sum(each.lag for each in found)
+        groups.append(GroupFacts(group=group, lag=lag, oldest_s=oldest_s, partitions=found))
+    events = sum([await publisher.count(at, each.first, each.next) for at, each in enumerate(bounds)])
+    return TopicFacts(topic=topic.name, events=events, partitions=bounds, groups=groups)
+
+
+async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition: int) -> PartitionFacts:
+    publisher: Publisher = runtime.bindings[topic]
+    store, keys, unit = runtime.ports.store, Keys(runtime.app.name), f"{group}/{topic.name}"
+    declared = runtime.app.declared(Subscription).get(unit)
+    cursor, bounds, lag = await publisher.backlog(unit, partition, declared.start if declared else "earliest")
+    oldest = (
+        (await publisher.log.read(publisher.name, partition, cursor.committed, limit=1)).records
+        if lag
+        else ()
+    )
+    owner = await store.get(keys.owner(unit, partition))
+    names = {each.id.encode(): each.name for each in runtime.block(MembershipBlock).members}
+    return PartitionFacts(
+        partition=partition,
+        offset=cursor.committed,
+        position=cursor.position,
+        open=cursor.unfinished,
+        end=bounds.next,
+        lag=lag,
+        oldest_s=round(max(0.0, runtime.ports.clock.time() - oldest[0].time), 3) if oldest else None,
+        expired=cursor.committed < bounds.first,
+        node=None if owner is None else names.get(owner.value, owner.value.decode()),
+    )
+
+
+async def with_rates(
+    publisher: Publisher, before: TopicFacts, after: TopicFacts, seconds: float
+) -> TopicFacts:
+    """Return `after` with the rates since `before`, which is `seconds` older."""
+    earlier, groups = {each.group: each for each in before.groups}, []
+    for group in after.groups:
+        handled = 0
+        for old, new in zip(earlier.get(group.group, group).partitions, group.partitions, strict=False):
+            handled += await publisher.count(new.partition, old.position, new.position) + old.open - new.open
+        groups.append(msgspec.structs.replace(group, handled_per_s=round(max(0, handled) / seconds, 1)))
+    ends = enumerate(zip(before.partitions, after.partitions, strict=False))
+    published = sum([await publisher.count(at, old.next, new.next) for at, (old, new) in ends])
+    return msgspec.structs.replace(after, published_per_s=round(published / seconds, 1), groups=groups)
+
+
+def progress_of(owner: Ownership) -> Progress | None:
+    """Return what the consumer of a partition has in memory, if it has one that has started."""
+    worker = owner.worker.consumer if isinstance(owner.worker, NativeConsumer) else owner.worker
+    return worker.progress if isinstance(worker, Consumer) else None
+
+
+class LagMetrics:
+    """The lag of the partitions that a node owns.
+
+    Sampling costs reads. So until the first scrape, it leaves out partitions whose consumer is idle.
+    """
+
+    def __init__(self, groups: Groups, background: Background) -> None:
+        self._groups = groups
+        self._background = background
+        self._scraped = False
+        self._sampling: asyncio.Task[None] | None = None
+        self._sampled: dict[str, tuple[tuple[str, ...], PartitionFacts]] = {}
+        """Labels and facts, by the key of the owner's entry."""
+
+    def collect(self) -> Iterable[Family]:
+        """Return the latest samples."""
+        self._scraped = True
+        owned = self._latest().values()
+        events = {labels: facts.lag for labels, facts in owned}
+        yield gauges("coterie_group_lag_events", "Events that a group has yet to handle.", _LABELS, events)
+        ages = {labels: facts.oldest_s or 0 for labels, facts in owned}
+        yield gauges("coterie_group_lag_seconds", "The age of the oldest unhandled event.", _LABELS, ages)
+
+    def by_subscription(self) -> Counter[str]:
+        """Return how many events each subscription has yet to handle in this node's partitions."""
+        lag: Counter[str] = Counter()
+        for key, (_, facts) in self._latest().items():
+            lag[self._groups.owned[key].unit] += facts.lag
+        return lag
+
+    def _latest(self) -> dict[str, tuple[tuple[str, ...], PartitionFacts]]:
+        if self._sampling is None and not self._groups.leaving:
+            self._sampling = self._background.run("sampling the lag of groups", self._keep_sampling)
+        return {key: sample for key, sample in self._sampled.items() if key in self._groups.owned}
+
+    async def _keep_sampling(self) -> NoReturn:
+        runtime = self._groups.runtime
+        subscriptions = runtime.app.declared(Subscription)
+        while True:
+            sampled: dict[str, tuple[tuple[str, ...], PartitionFacts]] = {}
+            for key, owner in tuple(self._groups.owned.items()):
+                progress = progress_of(owner)
+                wanted = self._scraped or progress is None or progress.count
+                if wanted and (each := subscriptions.get(owner.unit)) is not None:
+                    with suppress(CoterieError):  # No sample is better than a stale one.
+                        facts = await _partition(runtime, each.topic, each.group, owner.partition)
+                        sampled[key] = (each.group, each.topic.name, str(owner.partition)), facts
+            self._sampled = sampled
+            await asyncio.sleep(_SAMPLE_S)

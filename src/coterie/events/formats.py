@@ -1,0 +1,207 @@
+"""How events are encoded in topics that other programs read or write."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import string
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, Self, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from ..errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from ..ports.codec import UNREADABLE, Codec, type_name
+from ..ports.engine import EngineDescriptor
+from ..ports.log import Record
+
+__all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Pending", "Raw", "when_ready"]
+
+E = TypeVar("E")
+
+Headers = Mapping[str, str]
+
+_CONTENT_TYPE = "content-type"
+
+
+class Pending(Unavailable):
+    """A format cannot encode or decode an event until `lookup` has finished."""
+
+    def __init__(self, message: str, lookup: Future[Any]) -> None:
+        super().__init__(message, outcome=Outcome.NOT_APPLIED)
+        self.lookup: Future[Any] = lookup
+
+
+async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
+    """Return `convert(*arguments)`, after the lookups that it needs. Raises the error of a failed lookup."""
+    while True:
+        try:
+            return convert(*arguments)
+        except Pending as pending:
+            lookup = pending.lookup
+        await asyncio.shield(asyncio.wrap_future(lookup))  # Others wait for it too.
+
+
+class Format(ABC):
+    """Turns the events of a topic into bytes and headers, and back. Subclass it for a format of your own."""
+
+    content_type: str = "application/octet-stream"
+    """The media type of values, as `/asyncapi.json` shows it."""
+    id_header: str = ""
+    """The header in which every event must carry a unique id, if the format requires one."""
+
+    @abstractmethod
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return the value and the headers of `event`."""
+
+    @abstractmethod
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Return the event.
+
+        Raises:
+            InvalidArgument: the event is invalid. It goes to the dead letters.
+            Unavailable: the event cannot be decoded right now. It waits.
+        """
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Return the format for a topic that its broker calls `name`.
+
+        Raises `InvalidConfiguration` if the format does not suit the type of `codec`.
+        """
+        return self
+
+    def adapt(self, engine: EngineDescriptor) -> None:  # noqa: B027 - most formats need nothing
+        """Follow the conventions of the topic's broker. A node calls this on the result of `bind`."""
+
+    async def prepare(self) -> None:  # noqa: B027 - most formats need nothing
+        """Look up what `encode` will need. Raises `Unavailable` if that is not possible now."""
+
+    def id_of(self, record: Record) -> str:
+        """Return the id that the publisher gave an event, or an empty string."""
+        return ""
+
+
+class MessagePack(Format):
+    """The format of an app's own topics."""
+
+    content_type = "application/msgpack"
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return `event` as MessagePack."""
+        return codec.encode(event), {}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Return the event."""
+        return codec.decode(value)
+
+
+class Json(Format):
+    """JSON. Fields that the topic's type does not have are ignored."""
+
+    content_type = "application/json"
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return `event` as JSON."""
+        return codec.encode_json(event), {_CONTENT_TYPE: self.content_type}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Return the event."""
+        return codec.decode_json(value, strict=False)
+
+
+class Raw(Format):
+    """The bytes as they are, for topics of the type `bytes` or `bytes | None`."""
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Check the type of the topic."""
+        if codec.type not in (bytes, bytes | None):
+            raise InvalidConfiguration(f"Raw() needs a topic of bytes, not of {type_name(codec.type)}")
+        return self
+
+    def encode(self, codec: Codec[Any], event: Any) -> tuple[bytes, Headers]:
+        """Return `event` unchanged."""
+        return bytes(event), {}
+
+    def decode(self, codec: Codec[Any], value: bytes, headers: Headers) -> Any:
+        """Return `value` unchanged."""
+        return value
+
+
+class _Structured(msgspec.Struct):
+    """A CloudEvent in the structured content mode."""
+
+    specversion: str
+    id: str = ""
+    data: msgspec.Raw = msgspec.Raw(b"null")
+    data_base64: bytes | None = None
+
+
+_read_structured = msgspec.json.Decoder(_Structured).decode
+_HTTP_PREFIX = "ce-"
+_PREFIXES = (_HTTP_PREFIX, "ce_", "cloudevents_", "cloudevents:")
+_UNQUOTED = string.punctuation.replace('"', "").replace("%", "")
+
+
+class CloudEvents(Json):
+    """CloudEvents 1.0 with JSON data. Writes the binary content mode, and reads the structured mode too.
+
+    `source` and `type` are the attributes of published events, such as `/shop` and `order.placed`. Each event
+    gets an `id`. Source: the Kafka, NATS and AMQP bindings at https://github.com/cloudevents/spec.
+    """
+
+    def __init__(self, source: str, type: str) -> None:  # noqa: A002
+        if not source or not type:
+            raise InvalidConfiguration(
+                "CloudEvents need a source and a type", hint='write CloudEvents("/shop", "order.placed")'
+            )
+        self._attributes = {"specversion": "1.0", "source": source, "type": type}
+        self._name_headers(_HTTP_PREFIX)
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Return a copy, since topics on different brokers may share a format."""
+        return copy.copy(self)
+
+    def adapt(self, engine: EngineDescriptor) -> None:
+        """Name the headers as the broker's protocol binding does."""
+        self._name_headers(engine.cloudevents_prefix)
+
+    def _name_headers(self, prefix: str) -> None:
+        attributes = self._attributes
+        if prefix == _HTTP_PREFIX:  # Bindings with HTTP's names also have its percent-encoding.
+            attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
+            attributes["datacontenttype"] = self.content_type
+        self.id_header: str = f"{prefix}id"
+        self._headers = {prefix + name: text for name, text in attributes.items()}
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return `event` as JSON, and the attributes as headers."""
+        value, headers = super().encode(codec, event)
+        return value, {**headers, **self._headers}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Return the data of the event."""
+        if _attribute(headers, "specversion") is None:
+            try:
+                whole = _read_structured(value)
+            except UNREADABLE as error:
+                raise InvalidArgument(f"not a CloudEvent: {error}") from error
+            value = bytes(whole.data) if whole.data_base64 is None else whole.data_base64
+        return super().decode(codec, value, headers)
+
+    def id_of(self, record: Record) -> str:
+        """Return the attribute `id`."""
+        with suppress(*UNREADABLE):
+            return _attribute(dict(record.headers), "id") or _read_structured(record.value).id
+        return ""
+
+
+def _attribute(headers: Headers, name: str) -> str | None:
+    """Return an attribute of a CloudEvent in the binary mode. Return None in the structured mode."""
+    lower = {each.lower(): text for each, text in headers.items()}
+    if lower.get(_CONTENT_TYPE, "").lower().startswith("application/cloudevents"):
+        return None
+    return next((lower[prefix + name] for prefix in _PREFIXES if prefix + name in lower), None)

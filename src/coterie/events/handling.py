@@ -1,0 +1,177 @@
+"""`Handler`: calls the handler of a subscription, and decides what happens when it fails.
+
+It does not know where events come from. Whoever reads a partition or a queue keeps track of what is done.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..errors import InvalidArgument, Outcome, Unavailable
+from ..kernel import Operation, Runtime
+from ..kernel.membership import MembershipBlock
+from ..kernel.telemetry import Counter, Meter
+from ..kernel.telemetry.logs import redact, unexpected
+from ..kernel.telemetry.tracing import UNTRACED, Span, Tracer
+from ..ports.codec import UNREADABLE
+from ..ports.context import CURRENT, Call, Metadata, Principal
+from ..ports.log import Record, Stored
+from ..ports.store import Put
+from .events import OMITTED, RESERVED, SEEN, encode, event_of, header
+from .subscription import Subscription
+from .tracing import processing
+
+if TYPE_CHECKING:
+    from .checkpoints import EventExecution
+
+__all__ = ["Delivery", "Handler", "Undecodable"]
+
+_log = logging.getLogger("coterie.topics")
+
+_MAX_LETTER_BYTES = 960_000
+_MAX_ERROR = 2000
+"""How many characters of an error, and of its traceback, a dead letter keeps."""
+
+
+class Undecodable(Exception):
+    """The event is not of the topic's type, so another attempt cannot succeed."""
+
+
+class Delivery(msgspec.Struct, frozen=True):
+    """The events for one call of a handler: the subject of the operations `handle` and `dead_letter`."""
+
+    subscription: Subscription[Any]
+    partition: int
+    events: Sequence[Stored]
+    attempt: int
+
+
+class Handler:
+    """Runs the handler of `subscription` on this node. `counter` counts events by what became of them."""
+
+    def __init__(self, runtime: Runtime, subscription: Subscription[Any], counter: Counter) -> None:
+        self.subscription: Subscription[Any] = subscription
+        self.observed: bool = runtime.operations.observed("handle")
+        self.meter: Meter = runtime.bindings[Meter, subscription]
+        self.tracer: Tracer | None = runtime.operations.tracer
+        self._runtime = runtime
+        self._counter = counter
+        self._sessions = runtime.bindings.get("sessions")
+        self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
+
+    def count(self, what: str, events: int = 1) -> None:
+        """Count events as `handled`, `failed`, `dead` or `lost`."""
+        self._counter.add((self.subscription.name, what), events)
+        if what in {"handled", "failed"}:
+            self.meter.count += events
+        if what == "failed":
+            self.meter.errors += events
+
+    def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
+        """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
+        span = processing(self.tracer, self.subscription, partition, execution.events, attempt)
+        if self.observed or span:
+            return self._call_observed(partition, execution, attempt, span)
+        return self._function(self.enter(partition, execution, attempt))
+
+    async def _call_observed(
+        self, partition: int, execution: EventExecution, attempt: int, span: Span | None
+    ) -> None:
+        with self.operation(partition, execution.events, attempt), span or UNTRACED:
+            await self._function(self.enter(partition, execution, attempt, span))
+
+    def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
+        """Return the operation that observers see for one call of the handler."""
+        delivery = Delivery(self.subscription, partition, events, attempt)
+        return self._runtime.operations.begin("handle", self.subscription.name, delivery)
+
+    def enter(self, partition: int, execution: EventExecution, attempt: int, span: Span | None = None) -> Any:
+        """Let the current task run within `execution`, and return the argument for the handler."""
+        runtime, topic, gives = self._runtime, self.subscription.topic, self.subscription.gives
+        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution, span=span))
+        events = execution.events
+        if self._sessions is not None:  # Anybody may write the headers of an external topic.
+            saved = () if topic.at else (header(each.record, SEEN) for each in events)
+            CURRENT.get().session = self._sessions.start(*saved)
+        if topic.per_tenant:
+            owner = Principal("node", "", topic.tenant_of(events[0].record.key))
+            CURRENT.get().metadata = Metadata(principal=owner)
+        try:
+            if gives == "batch":
+                return [topic.decode(each.record) for each in events]
+            if gives == "events":
+                return [
+                    event_of(topic.decode(each.record), topic.name, partition, each, attempt)
+                    for each in events
+                ]
+            value = topic.decode(events[0].record)
+        except (InvalidArgument, *UNREADABLE) as error:
+            raise self._undecodable(error) from error
+        return value if gives == "value" else event_of(value, topic.name, partition, events[0], attempt)
+
+    def _undecodable(self, error: Exception) -> Exception:
+        """Return the error for an event that this node cannot decode. During an upgrade, the event waits."""
+        topic = self.subscription.topic
+        ours = self._runtime.schemas[topic.name]
+        reason = f"the event does not fit the type of {topic!r}: {error}"
+        for member in self._runtime.block(MembershipBlock).members:
+            if dict(member.schemas).get(topic.name, ours) != ours:
+                waits = f"{member.name} declares another type, so it waits until the upgrade is complete"
+                return Unavailable(f"{reason}; {waits}", outcome=Outcome.NOT_APPLIED)
+        return Undecodable(reason)
+
+    def failed(self, partition: int, event: Stored, attempt: int, error: BaseException) -> float | None:
+        """Note a failed attempt. Return the seconds until the next one, or None to give the event up."""
+        subscription, retry = self.subscription, self.subscription.retry
+        self.count("failed")
+        hopeless = attempt >= retry.attempts or isinstance(error, Undecodable)
+        if hopeless and subscription.dead_letter is not None:
+            return None
+        pause_s = retry.pause_s(attempt, self._runtime.ports.entropy.random(), error)
+        _log.warning(
+            "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
+            subscription.name, attempt, event.offset, partition, pause_s, error, exc_info=unexpected(error),
+        )  # fmt: skip
+        return pause_s
+
+    async def give_up(
+        self,
+        partition: int,
+        event: Stored,
+        attempt: int,
+        error: BaseException,
+        commit: Callable[[Put], Awaitable[object]],
+    ) -> None:
+        """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
+        subscription, record = self.subscription, event.record
+        facts = {
+            "topic": subscription.topic.name,  # First: a replay drops the headers from this one on.
+            "group": subscription.group,
+            "partition": str(partition),
+            "offset": str(event.offset),
+            "attempts": str(attempt),
+            "error": redact(f"{type(error).__name__}: {error}")[:_MAX_ERROR],
+            "trace": redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:],
+        }
+        kept = [each for each in record.headers if each[0] not in RESERVED]
+        assert subscription.dead_letter is not None  # noqa: S101 - or `failed` would not give up
+        publisher = subscription.dead_letter.binding()
+        letter = Record(record.value, record.key, (*kept, *facts.items()))
+        if (size := len(encode(letter))) > _MAX_LETTER_BYTES:  # Only other programs write such events.
+            letter = Record(b"", "", (*facts.items(), (OMITTED, f"{size} bytes")))
+        put, target = publisher.stage(letter)
+        delivery = Delivery(subscription, partition, (event,), attempt)
+        with self._runtime.operations.begin("dead_letter", subscription.name, delivery):
+            await commit(put)
+        publisher.wake(target)
+        self.count("dead")
+        _log.error(
+            "%s: the event at offset %d of partition %d went to %r after attempt %d: %r",
+            subscription.name, event.offset, partition, subscription.dead_letter, attempt, error,
+            exc_info=unexpected(error),
+        )  # fmt: skip

@@ -1,0 +1,135 @@
+"""`Outbox`: events that a commit to the Store publishes. They wait there for the relay of their partition."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from ..errors import CoterieError, InvalidArgument, Overloaded
+from ..kernel import Runtime, ask
+from ..kernel.membership import MembershipBlock
+from ..ports.background import Background
+from ..ports.log import Record
+from ..ports.store import Put
+from .events import ID, encode, with_header
+from .keys import RELAY, Keys
+
+__all__ = ["Outbox"]
+
+_MAX_EVENTS = 10_000
+_MAX_BYTES = 64 * 1024 * 1024
+"""So much may wait in the outbox of a partition."""
+_MEASURE_AFTER = 0.1
+"""A process measures an outbox whenever it has added this share of the limit."""
+_FULL_S = 0.5
+"""How often a full outbox is measured."""
+_PAGE = 250
+_WAKE_S = 1.0
+_MAX_DELAY_S = 10 * 366 * 86400.0
+
+
+class Outbox:
+    """The outboxes of the partitions of `topic`."""
+
+    def __init__(self, runtime: Runtime, keys: Keys, topic: str) -> None:
+        self.relays: dict[int, Callable[[], None]] = {}
+        """What wakes the relays that run on this node, by partition."""
+        self._runtime = runtime
+        self._keys = keys
+        self._topic = topic
+        self._background = Background(runtime.ports.entropy.random)
+        self._stamp_us = 0
+        self._added: defaultdict[int, float] = defaultdict(float)
+        self._measuring: set[int] = set()
+        self._full: set[int] = set()
+        self._waking: dict[int, bool] = {}
+        """The partitions whose relays are being woken, and whether that has to be done once more."""
+        runtime.control.serve(f"relay {topic}", int, self._woken)
+
+    @property
+    def full(self) -> bool:
+        """Whether the outbox of any partition refuses events."""
+        return bool(self._full)
+
+    async def close(self) -> None:
+        """Stop the work in the background. A caller first wakes the relays: it may just have published."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_WAKE_S):
+                while self._waking and not self._runtime.node:  # noqa: ASYNC110 - once, at the exit
+                    await asyncio.sleep(0.005)
+        await self._background.stop()
+
+    def put(self, partition: int, record: Record, after_s: float, id_: str) -> Put:
+        """Return the write that publishes a record. Raises `Overloaded` if the outbox is full."""
+        if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
+            raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
+        ports = self._runtime.ports
+        unique = ports.entropy.identifier()
+        value = encode(with_header(record, ID, id_ or unique))
+        now = ports.clock.time()
+        # The events of one commit are ordered by their keys, so these must rise even if the clock does not.
+        stamp_us = self._stamp_us = max(self._stamp_us + 1, int(now * 1e6))
+        if after_s:  # Counted from `now`: the stamp stays ahead after a wrong clock was set back.
+            prefix = self._keys.later(self._topic, partition)
+            return Put(f"{prefix}{now + after_s:017.6f}/{stamp_us:016}-{unique}", value)
+        self._admit(partition, len(value))
+        return Put(f"{self._keys.outbox(self._topic, partition)}{stamp_us / 1e6:017.6f}/{unique}", value)
+
+    def _admit(self, partition: int, size: int) -> None:
+        if partition in self._full:
+            raise Overloaded(
+                f"the outbox of partition {partition} of the topic {self._topic!r} is full",
+                hint="is a node of the app running, and can it write to the log?",
+            )
+        self._added[partition] += max(1 / _MAX_EVENTS, size / _MAX_BYTES)
+        if self._added[partition] >= _MEASURE_AFTER and partition not in self._measuring:
+            self._added[partition] = 0.0
+            self._measuring.add(partition)
+            self._background.run(f"measuring the outbox of {self._topic}", partial(self._measure, partition))
+
+    async def _measure(self, partition: int) -> None:
+        while await self._is_full(partition):
+            self._full.add(partition)
+            await asyncio.sleep(_FULL_S)
+        self._full.discard(partition)
+        self._measuring.discard(partition)
+
+    async def _is_full(self, partition: int) -> bool:
+        prefix, after, events, size = self._keys.outbox(self._topic, partition), "", 0, 0
+        while True:
+            page = await self._runtime.ports.store.scan(prefix, after=after, limit=_PAGE)
+            events += len(page.entries)
+            size += sum(len(entry.value) for entry in page.entries)
+            full = events >= _MAX_EVENTS or size >= _MAX_BYTES
+            if full or not page.more:
+                return full
+            after = page.entries[-1].key
+
+    def wake(self, partition: int) -> None:
+        """Tell the relay of a partition that events wait. If that fails, it finds them a little later."""
+        if partition in self.relays:
+            self.relays[partition]()
+            return
+        if partition not in self._waking:
+            self._background.run(f"waking a relay of {self._topic}", partial(self._wake, partition))
+        self._waking[partition] = True
+
+    async def _wake(self, partition: int) -> None:
+        runtime = self._runtime
+        members = runtime.block(MembershipBlock)
+        while self._waking[partition]:
+            self._waking[partition] = False
+            with suppress(CoterieError):
+                owner = await runtime.ports.store.get(self._keys.owner(f"{RELAY}/{self._topic}", partition))
+                for member in members.members:
+                    if owner is not None and member.id.encode() == owner.value:
+                        channel = runtime.channels[member.address]
+                        await ask(channel, f"relay {self._topic}", object, body=partition, timeout_s=_WAKE_S)
+        del self._waking[partition]
+
+    async def _woken(self, partition: int) -> None:
+        if partition in self.relays:
+            self.relays[partition]()

@@ -1,0 +1,245 @@
+"""A group's progress in one partition, and which events can be handled next. No I/O.
+
+Events with the same key form a lane, and are handled one after the other. Lanes overtake each other. If the
+first event of a lane is stuck and memory runs short, the key is parked: its later events stay in the Log, and
+only the offset of the first one is remembered. So a stuck key costs a few bytes, however many events it has.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from ..ports.codec import record_decoder
+from ..ports.log import Segment, Stored
+from .appending import size_of
+from .events import ONLY, header, number_of
+
+__all__ = ["Cursor", "Lane", "Parked", "Progress", "read_cursor"]
+
+Order: TypeAlias = Literal["none", "key", "partition"]
+"""Which events are handled one after the other."""
+
+MAX_EVENTS = 2000
+MAX_BYTES = 8 * 1024 * 1024
+"""A consumer stops reading ahead when it holds so many events, or bytes."""
+_MAX_PARKED = 500
+_MAX_PARKED_KEY = 256
+"""With so many keys of so many characters, a cursor still fits into one entry of the Store."""
+
+
+class Parked(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The events of one key that have to be read again: about `count` of them, from `offset` on."""
+
+    offset: int
+    count: int
+    number: int
+    """Those with outbox numbers up to this one are duplicates."""
+
+
+class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """A group's progress in a partition: all events below `position` are done, unless open or parked."""
+
+    position: int
+    open: tuple[int, ...] = ()
+    number: int = 0
+    """The greatest outbox number among the events before the position."""
+    parked: Mapping[str, Parked] = {}
+    rewound: int | None = None
+    """The offset from which a replay was ordered, until a consumer has cleared the journal for it."""
+    retrying: int = 0
+    """How many unfinished events have failed, or wait behind one that has."""
+
+    @property
+    def committed(self) -> int:
+        """The end of the contiguous prefix: all events below this offset are done."""
+        return min((self.position, *self.open[:1], *(each.offset for each in self.parked.values())))
+
+    def below(self, end: int) -> Cursor:
+        """Return the cursor of a group that knows nothing of the events from the offset `end` on."""
+        still_open = tuple(offset for offset in self.open if offset < end)
+        parked = {key: rest for key, rest in self.parked.items() if rest.offset < end}
+        return Cursor(min(self.position, end), still_open, self.number, parked)
+
+    @property
+    def unfinished(self) -> int:
+        """About how many events below `position` are not done."""
+        return len(self.open) + sum(each.count for each in self.parked.values())
+
+
+read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "the progress of a group")
+
+
+class Lane(msgspec.Struct, eq=False, gc=False):
+    """The open events of one key, in order. An event that needs no order has a lane of its own."""
+
+    key: str | int
+    events: list[Stored]
+    busy: bool = True
+    """Whether the lane is in `Progress.ready`, is being handled, or waits for a retry."""
+    staged: int = 0
+    """How many of the first events were handled, and wait for their shared commit."""
+    alone: int = 0
+    """How many of the first events must not share a batch or a commit with others."""
+    failures: int = 0
+    outages: int = 0
+    """How many attempts at the first event have failed, and how many calls have met an outage."""
+
+
+class Progress:
+    """The open events of `group` in a partition. `handled` are offsets that were done after `cursor`."""
+
+    def __init__(
+        self, cursor: Cursor, group: str = "", handled: Iterable[int] = (), *, order: Order = "key"
+    ) -> None:
+        self.ready: deque[Lane] = deque()
+        """The lanes whose next event can be handled. Whoever takes one must `release` it."""
+        self.stuck: dict[str | int, Lane] = {}
+        """The lanes whose first event has failed, or takes long."""
+        self.position: int = cursor.position
+        """The offset at which reading continues."""
+        self.count: int = 0
+        """How many events are in memory."""
+        self.parked: dict[str, Parked] = dict(cursor.parked)
+        self.begun_below: int = 0
+        """No handler has seen a parked event at this offset or above."""
+        self._bytes = 0
+        self._number = cursor.number
+        self._lanes: dict[str | int, Lane] = {}
+        self._groups = {"", group}
+        self._handled = set(handled)
+        self._by_key = order == "key"
+        self._one_lane = order == "partition"
+
+    @property
+    def load(self) -> float:
+        """How full the memory for events is: 1 at the limit."""
+        return max(self.count / MAX_EVENTS, self._bytes / MAX_BYTES)
+
+    def cursor(self) -> Cursor:
+        """Return what another consumer needs to continue from here."""
+        offsets = sorted([event.offset for lane in self._lanes.values() for event in lane.events])
+        failed = {key: len(lane.events) for key, lane in self.stuck.items() if lane.failures}
+        retrying = sum(failed.values()) + sum(
+            rest.count for key, rest in self.parked.items() if key in failed
+        )
+        return Cursor(self.position, tuple(offsets), self._number, dict(self.parked), retrying=retrying)
+
+    # Events come in.
+
+    def advance(self, segment: Segment) -> None:
+        """Take the events that were read at `position`."""
+        parked = self.parked
+        for event in segment.records:
+            record = event.record
+            if record.headers:
+                wanted, self._number = self._screen(event, self._number)
+                if not wanted:
+                    continue
+            if parked and (rest := parked.get(record.key)):
+                parked[record.key] = Parked(rest.offset, rest.count + 1, rest.number)
+            else:
+                self.add(event)
+        self.position = max(self.position, segment.next_offset)
+
+    def _screen(self, event: Stored, last: int) -> tuple[bool, int]:
+        """Return whether an event is for this group and no duplicate, and the greatest outbox number."""
+        number = number_of(event.record)
+        return not 0 < number <= last and header(event.record, ONLY) in self._groups, max(number, last)
+
+    def add(self, event: Stored) -> None:
+        """Queue an event behind the others of its key, unless it was handled."""
+        if event.offset in self._handled:
+            self._handled.remove(event.offset)
+            return
+        record = event.record
+        self.count += 1
+        self._bytes += size_of(record)
+        key = (self._by_key and record.key) or (-1 if self._one_lane else event.offset)
+        lane = self._lanes.get(key)
+        if lane is None:
+            lane = self._lanes[key] = Lane(key, [event])
+            self.ready.append(lane)
+        else:
+            lane.events.append(event)
+            if not lane.busy:
+                self.release(lane)
+
+    # Events are handled.
+
+    def take_batch(self, most: int) -> dict[Lane, int]:
+        """Take ready lanes for up to `most` events; return how many of its first events each one gives."""
+        batch: dict[Lane, int] = {}
+        while most and self.ready and not self.ready[0].alone:
+            lane = self.ready.popleft()
+            batch[lane] = min(most, len(lane.events))
+            most -= batch[lane]
+        return batch or {self.ready.popleft(): 1}
+
+    def done(self, lane: Lane) -> None:
+        """Note that the first event of a lane is done."""
+        self.count -= 1
+        self._bytes -= size_of(lane.events.pop(0).record)
+        if lane.alone:
+            lane.alone -= 1
+            lane.failures = lane.outages = 0
+        if self.stuck:
+            self.stuck.pop(lane.key, None)
+
+    def fail(self, lane: Lane) -> None:
+        """Note that the first event of a lane will be tried again."""
+        lane.alone = lane.alone or 1
+        self.stuck[lane.key] = lane
+
+    def release(self, lane: Lane) -> None:
+        """Let the next event of a lane be handled, as soon as there is one."""
+        lane.busy = len(lane.events) > lane.staged and not (lane.alone and lane.staged)
+        if lane.busy:
+            self.ready.append(lane)
+        elif not lane.events:
+            del self._lanes[lane.key]
+
+    # Parking.
+
+    def park(self) -> None:
+        """Make room: forget the events that wait behind stuck ones."""
+        for key, lane in self.stuck.items():
+            waiting = lane.events[lane.staged + 1 :]
+            if not waiting or isinstance(key, int) or len(key) > _MAX_PARKED_KEY:
+                continue
+            if key in self.parked or len(self.parked) < _MAX_PARKED:
+                rest = self.parked.get(key) or Parked(self.position, 0, self._number)
+                first = next(filter(None, (number_of(each.record) for each in waiting)), rest.number + 1)
+                self.parked[key] = Parked(waiting[0].offset, rest.count + len(waiting), first - 1)
+                self.begun_below = max(self.begun_below, waiting[-1].offset + 1)
+                self.count -= len(waiting)
+                self._bytes -= sum(size_of(each.record) for each in waiting)
+                del lane.events[lane.staged + 1 :]
+
+    def resume_at(self) -> int | None:
+        """Return the offset from which to read parked events again, or None if no key is ready for that."""
+        return min((rest.offset for key, rest in self.parked.items() if key not in self._lanes), default=None)
+
+    def resume(self, offset: int, segment: Segment) -> None:
+        """Take the parked events among those that were read again at `offset`."""
+        end = min(self.position, segment.next_offset) if segment.next_offset > offset else self.position
+        resumed = {
+            key: rest
+            for key, rest in self.parked.items()
+            if offset <= rest.offset < end and key not in self.stuck
+        }
+        for event in segment.records:
+            rest = resumed.get(event.record.key)
+            if rest is not None and rest.offset <= event.offset < end:
+                wanted, number = self._screen(event, rest.number)
+                resumed[event.record.key] = Parked(rest.offset, max(0, rest.count - wanted), number)
+                if wanted:
+                    self.add(event)
+        for key, rest in resumed.items():
+            if end < self.position:
+                self.parked[key] = Parked(end, rest.count, rest.number)
+            else:
+                del self.parked[key]

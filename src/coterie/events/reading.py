@@ -1,0 +1,273 @@
+"""Reading a topic without a group: `topic.read()`, `coterie topics tail`, and browsers.
+
+All readers of a topic in one process share a `Tail`, which follows each partition once and caches its newest
+records. A reader is only a position in each partition. It has no queue: one that falls behind the cache reads
+from the Log at its own pace, and delays nobody else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+
+from ..errors import InvalidArgument
+from ..kernel.tenancy import tenant_prefix
+from ..ports.background import Background
+from ..ports.context import load_session
+from ..ports.log import Segment, Stored
+from .appending import size_of
+from .events import ONLY, SEEN, Event, event_of, header, number_of
+from .outages import OUTAGES
+from .positions import Start, start_of
+
+if TYPE_CHECKING:
+    from .publishing import Publisher
+    from .topic import Topic
+
+__all__ = ["Gap", "Position", "Reader", "Tail"]
+
+E = TypeVar("E")
+
+_log = logging.getLogger("coterie.topics")
+_PAGE = 200
+_PAGE_BYTES = 256 * 1024
+"""The most records that are read at once or cached for a partition, and roughly their most bytes."""
+_RETRY_S = 0.5
+
+
+class Position(NamedTuple):
+    """Where a reader is in one partition."""
+
+    offset: int
+    """The next offset to read."""
+    number: int = 0
+    """The highest outbox number seen. A record that is not above it is a duplicate from the relay."""
+
+    def repeats(self, stored: Stored) -> bool:
+        """Return whether the reader has seen this event before, at another offset."""
+        return 0 < number_of(stored.record) <= self.number
+
+    def after(self, stored: Stored) -> Position:
+        """Return the position behind a record."""
+        return Position(stored.offset + 1, max(self.number, number_of(stored.record)))
+
+
+class Gap(NamedTuple):
+    """Tells a reader that it misses events of a partition."""
+
+    partition: int
+    reason: str
+
+
+class _Cache:
+    """All records of a partition from the offset `first` up to `end`."""
+
+    def __init__(self, end: int) -> None:
+        self.first = self.end = end
+        self.records: list[Stored] = []
+
+    def add(self, segment: Segment, keep: int) -> None:
+        self.records += segment.records
+        self.end = max(self.end, segment.next_offset)
+        if len(self.records) > keep:
+            self.first = self.records[-keep - 1].offset + 1
+            del self.records[:-keep]
+
+
+class Tail(Generic[E]):
+    """Follows the end of a topic for as long as it has readers."""
+
+    def __init__(self, topic: Topic[E], publisher: Publisher, random: Callable[[], float]) -> None:
+        self.topic: Topic[E] = topic
+        self.caches: list[_Cache] = []
+        self._publisher = publisher
+        self._readers: list[Reader[E]] = []
+        self._largest = 1
+        """The bytes of the largest recent record. It halves with each read, so that pages grow again."""
+        self._background = Background(random)
+
+    async def positions(self, start: Start) -> list[Position]:
+        """Return where `start` is in each partition."""
+        await self._publisher.create()
+        find = partial(start_of, self._publisher.log, self._publisher.name, start=start)
+        return [Position(each) for each in await asyncio.gather(*map(find, range(self.topic.partitions)))]
+
+    @asynccontextmanager
+    async def reader(
+        self, start: Start | list[Position], key: str | None = None, tenant: str = ""
+    ) -> AsyncGenerator[Reader[E], None]:
+        """Read from `start`, or resume at the `positions` of an earlier reader. `key` selects one key."""
+        owner = tenant_prefix(self.topic, tenant) if self.topic.per_tenant else ""
+        positions = start if isinstance(start, list) else await self.positions(start)
+        ends = positions if start == "latest" else await self.positions("latest")
+        if self.topic.at and not self.caches:
+            self._background.run(f"looking for new partitions of {self.topic.name}", self._grow)
+        for end in ends[len(self.caches) :]:
+            self._add_partition(end.offset)
+        reader = Reader(self, positions, ends, key, owner)
+        self._readers.append(reader)
+        try:
+            yield reader
+        finally:
+            self._readers.remove(reader)
+            if not self._readers:
+                self.caches = []
+                await self.close()
+
+    def _add_partition(self, offset: int) -> None:
+        partition = len(self.caches)
+        self.caches.append(_Cache(offset))
+        follow = partial(self._follow, partition, self.caches[partition])
+        self._background.run(f"reading partition {partition} of {self.topic.name}", follow)
+
+    async def _grow(self) -> None:
+        """Follow the partitions that the owner of an external topic adds."""
+        while True:
+            await asyncio.sleep(_RETRY_S)
+            while len(self.caches) < self.topic.partitions:
+                self._add_partition(0)
+            for reader in self._readers:
+                if added := len(self.caches) - len(reader.positions):
+                    reader.positions += [Position(0)] * added
+                    reader.changed.set()
+
+    async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
+        """Yield the events from `start` on, and log the gaps."""
+        async with self.reader(start) as reader:
+            while (found := await reader.next()) is not None:
+                if isinstance(found, Gap):
+                    _log.warning("a reader of %r misses events of partition %d: %s", self.topic, *found)
+                else:
+                    load_session(reader.seen)
+                    yield found
+
+    async def close(self) -> None:
+        """Stop following the partitions."""
+        await self._background.stop()
+
+    async def page(self, partition: int, offset: int) -> tuple[Segment, int]:
+        """Return the next records, and where the partition begins if that is beyond `offset`, or else 0."""
+        cache = self.caches[partition]
+        if offset >= cache.first:
+            index = bisect_left(cache.records, offset, key=lambda each: each.offset)
+            return Segment(tuple(cache.records[index:]), cache.end), 0
+        return await self._read(partition, offset)
+
+    async def _follow(self, partition: int, cache: _Cache) -> None:
+        while True:
+            await self._publisher.log.wait(self._publisher.name, partition, cache.end)
+            segment, first = await self._read(partition, cache.end)
+            if first:
+                cache.first, cache.end, cache.records = first, first, []
+            cache.add(segment, self._page_size)
+            for reader in self._readers:
+                reader.changed.set()
+
+    async def _read(self, partition: int, offset: int) -> tuple[Segment, int]:
+        log, name = self._publisher.log, self._publisher.name
+        segment = await log.read(name, partition, offset, limit=self._page_size)
+        self._largest = max([1 + self._largest // 2, *(size_of(each.record) for each in segment.records)])
+        if segment.records and segment.records[0].offset == offset:
+            return segment, 0
+        first = (await log.bounds(name, partition)).first  # Offsets can also have gaps without a loss.
+        return segment, first if first > offset else 0
+
+    @property
+    def _page_size(self) -> int:
+        return max(1, min(_PAGE, _PAGE_BYTES // self._largest))
+
+
+class Reader(Generic[E]):
+    """Returns each event of a topic once, those of one partition in order."""
+
+    def __init__(
+        self,
+        tail: Tail[E],
+        positions: Sequence[Position],
+        ends: Sequence[Position],
+        key: str | None,
+        owner: str,
+    ) -> None:
+        self.positions: list[Position] = [*positions, *[Position(0)] * (len(ends) - len(positions))]
+        """Behind everything that `next` has returned. A partition that was added since is read from 0."""
+        self.changed: asyncio.Event = asyncio.Event()
+        """Set while there may be something to read."""
+        self.changed.set()
+        self.seen: str = ""
+        """The causal context of the last event."""
+        self._tail = tail
+        self._key = None if key is None else owner + key
+        self._owner = owner
+        self._partition = -1
+        self._page: deque[Stored] = deque()
+        self._page_end = 0
+        self._empty_until: dict[int, int] = {}
+        """The ends of partitions at which a read found only unused offsets."""
+        self._ahead = {at: end for at, end in enumerate(ends) if self.positions[at].offset > end.offset}
+
+    async def next(self, *, wait: bool = True) -> Event[E] | Gap | None:
+        """Return the next event, however long that takes. Cancelling the call loses nothing.
+
+        Without `wait`, it returns None at the end of the topic, and raises the errors of an outage.
+        """
+        if self._ahead:
+            partition, end = self._ahead.popitem()
+            self.positions[partition] = end
+            return Gap(partition, "the partition ends before this position; was an older copy restored?")
+        while wait or self.changed.is_set():
+            await self.changed.wait()
+            try:
+                found = await (self._take() if self._page else self._fetch())
+            except OUTAGES as error:
+                if not wait:
+                    raise
+                _log.warning("reading %r failed; retrying in %g s: %s", self._tail.topic, _RETRY_S, error)
+                await asyncio.sleep(_RETRY_S)
+            else:
+                if found is not None:
+                    return found
+        return None
+
+    async def _take(self) -> Event[E] | Gap | None:
+        """Move past the first record of the page, and return it unless it is not for this reader."""
+        topic, partition, stored = self._tail.topic, self._partition, self._page[0]
+        position, record = self.positions[partition], stored.record
+        found: Event[Any] | Gap | None = None
+        wanted = self._key in {None, record.key} and record.key.startswith(self._owner)
+        if wanted and not position.repeats(stored) and not header(record, ONLY):
+            try:
+                found = event_of(await topic.decoded(record), topic.name, partition, stored)
+                self.seen = "" if topic.at else header(record, SEEN)
+            except InvalidArgument as error:
+                found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
+        number = position.after(self._page.popleft()).number
+        # Past unused offsets, too: retention must not seem to have deleted something there.
+        self.positions[partition] = Position(self._page[0].offset if self._page else self._page_end, number)
+        return found
+
+    async def _fetch(self) -> Gap | None:
+        """Get a page from the next partition that has unread records."""
+        await asyncio.sleep(0)  # Some engines answer without waiting. A long backlog must not block the loop.
+        for _ in self.positions:
+            partition = self._partition = (self._partition + 1) % len(self.positions)
+            offset, number = self.positions[partition]
+            end = self._tail.caches[partition].end
+            if max(offset, self._empty_until.get(partition, 0)) < end:
+                segment, first = await self._tail.page(partition, offset)
+                if first:
+                    self.positions[partition] = Position(first, number)
+                    return Gap(partition, f"retention has deleted the offsets {offset} to {first - 1}")
+                self._page, self._page_end = deque(segment.records), segment.next_offset
+                if not segment.records:
+                    self.positions[partition] = Position(max(offset, segment.next_offset), number)
+                if segment.next_offset <= offset:
+                    self._empty_until[partition] = end
+                return None
+        self.changed.clear()
+        return None

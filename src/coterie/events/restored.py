@@ -1,0 +1,44 @@
+"""What a group has handled of events that the log has lost, because an older copy of it was restored.
+
+New events get the offsets of the lost ones. So nothing may say that these are done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ..kernel import Journal, Record
+from ..ports.store import Commit, Put
+from .events import encode
+from .progress import Cursor
+
+if TYPE_CHECKING:
+    from ..kernel.partitions.groups import Ownership
+
+__all__ = ["forget_lost", "offsets_of"]
+
+
+def offsets_of(key: str, record: Record) -> Collection[int]:
+    """Return the events that a record is about. Its key has the offset of one, and perhaps a step."""
+    if record.detail:
+        together: list[int] = msgspec.msgpack.decode(record.detail)
+        return together
+    return (int(key.split("/")[6]),)
+
+
+async def forget_lost(journal: Journal, owner: Ownership, cursor: Cursor, end: int) -> Cursor:
+    """Delete the records of events from the offset `end` on; return the cursor, without them."""
+    for key, (record, _) in (await journal.read()).items():
+        offsets = offsets_of(key, record)
+        kept = [offset for offset in offsets if offset < end]
+        if len(kept) < len(offsets):
+            rest = Put(
+                f"{journal.prefix}{max(kept, default=0):016}", encode(Record("event", b"", encode(kept)))
+            )
+            await owner.commit(Commit((rest,) if kept else (), (key,)))
+    journal.keys.clear()
+    journal.forget()
+    return cursor.below(end)

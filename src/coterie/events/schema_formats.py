@@ -1,0 +1,255 @@
+"""Avro and Protobuf, with the schemas in a registry."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import json
+from abc import abstractmethod
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping
+from datetime import date, datetime, time
+from decimal import Decimal
+from io import BytesIO
+from typing import Any, Self, TypeVar
+
+import msgspec
+
+from ..errors import InvalidArgument, InvalidConfiguration
+from ..ports.codec import Codec, encode_hook, received_hook, type_name
+from .formats import Format, Headers, when_ready
+from .registry import Registry, prefix_of, split_prefix, versions_path
+
+__all__ = ["Avro", "Protobuf"]
+
+E = TypeVar("E")
+
+_AVRO_TYPES = (bytes, bytearray, date, datetime, Decimal, time)
+"""What fastavro converts itself, as the schema's logical types say."""
+_FIRST_MESSAGE = b"\x02\x00"
+"""The indexes of the first message of a `.proto` file. Most writers shorten them to one zero byte."""
+
+
+class _SchemaFormat(Format):
+    """A format that writes with one version of a subject."""
+
+    def __init__(self, registry: str, subject: str) -> None:
+        self._registry = Registry(registry)
+        self.subject: str = subject
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Name the subject after the topic, unless it was given."""
+        bound = copy.copy(self)
+        bound.subject = self.subject or f"{name}-value"
+        return bound
+
+    async def prepare(self) -> None:
+        """Look up the schema to write with."""
+        await when_ready(self._writer)
+
+    def _writer(self) -> Any:
+        return self._registry.cached(versions_path(self.subject), self._load_writer)
+
+    @abstractmethod
+    def _load_writer(self, versions: str) -> Any:
+        """Ask the registry for what `encode` needs. `versions` is the path of the subject's versions."""
+
+
+class Avro(_SchemaFormat):
+    """Avro in the wire format of a schema registry. Needs `coterie[avro]`.
+
+    Each event is read with the schema that it was written with, and converted to the topic's type by field
+    name. Events are written with `schema`, which is registered under `subject`. Without one, they are written
+    with the latest version that the subject has when the process first asks.
+
+    Args:
+        registry: a URL such as `https://user:password@registry:8081`.
+        subject: by default the name of the topic on its broker, followed by `-value`.
+        schema: an Avro schema, as JSON text or parsed.
+    """
+
+    content_type = "application/avro"
+
+    def __init__(self, registry: str, *, subject: str = "", schema: str | Mapping[str, Any] = "") -> None:
+        super().__init__(registry, subject)
+        self._avro = _library("fastavro", "avro")
+        self._schema = schema if isinstance(schema, str) else json.dumps(dict(schema))
+        if schema:
+            try:
+                self._parse({"schema": self._schema}, {})
+            except InvalidArgument as error:
+                raise InvalidConfiguration(error.message) from error
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return the id of the schema, followed by `event` in Avro."""
+        (prefix, schema), out = self._writer(), BytesIO()
+        plain = msgspec.to_builtins(event, builtin_types=_AVRO_TYPES, str_keys=True, enc_hook=encode_hook)
+        try:
+            self._avro.validate(plain, schema)  # The writer would truncate a float to an int.
+            self._avro.schemaless_writer(out, schema, plain, strict_allow_default=True)
+        except Exception as error:  # fastavro raises errors of many kinds.
+            raise InvalidArgument(f"the event does not match the schema {self.subject!r}: {error}") from error
+        return prefix + out.getvalue(), {}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Return the event."""
+        path, body = split_prefix(value, headers)
+        schema = self._registry.cached(path, lambda path: self._parse(self._registry.request(path), {}))
+        try:
+            plain = self._avro.schemaless_reader(BytesIO(body), schema)
+        except Exception as error:
+            raise InvalidArgument(f"it is not valid Avro for {path}: {error!r}") from error
+        return _converted(codec, plain)
+
+    def _load_writer(self, versions: str) -> tuple[bytes, Any]:
+        own, request = {"schema": self._schema}, self._registry.request
+        found = request(versions, own) | own if self._schema else request(f"{versions}/latest")
+        return prefix_of(found["id"]), self._parse(found, {})
+
+    def _parse(self, found: Mapping[str, Any], named: dict[str, Any]) -> Any:
+        """Parse a schema of the registry. Add its types, and those that it refers to, to `named`."""
+        _check_kind(found, "AVRO")
+        for each in found.get("references") or ():
+            if each["name"] not in named:
+                self._parse(
+                    self._registry.request(f"{versions_path(each['subject'])}/{each['version']}"), named
+                )
+        try:
+            return self._avro.parse_schema(json.loads(found["schema"]), named)
+        except Exception as error:
+            raise InvalidArgument(f"the Avro schema is invalid: {error!r}") from error
+
+
+class Protobuf(_SchemaFormat):
+    """Protobuf in the wire format of a schema registry. Needs `coterie[protobuf]`.
+
+    Messages are converted to and from the topic's type by the field names in the `.proto` file, with the
+    values of Protobuf's JSON mapping. An event that is another kind of message is invalid.
+
+    Args:
+        registry: a URL such as `https://user:password@registry:8081`.
+        message: the class that `protoc` has generated.
+        subject: by default the name of the topic on its broker, followed by `-value`.
+        register: whether to register the file of `message`, and those that it imports. Otherwise published
+            events name the latest version that the subject has when the process first asks.
+    """
+
+    content_type = "application/protobuf"
+
+    def __init__(
+        self, registry: str, message: type[Any], *, subject: str = "", register: bool = False
+    ) -> None:
+        super().__init__(registry, subject)
+        self._json = _library("google.protobuf.json_format", "protobuf")
+        self._file = _library("google.protobuf.descriptor_pb2", "protobuf").FileDescriptorProto
+        if not hasattr(message, "DESCRIPTOR"):
+            raise InvalidConfiguration(f"Protobuf needs a class that protoc has generated, not {message!r}")
+        self._message = message
+        self._name: str = message.DESCRIPTOR.full_name
+        self._register = register
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return the id of the schema and the indexes of the message in it, followed by the message."""
+        prefix = self._writer()
+        try:
+            return prefix + self._json.Parse(
+                codec.encode_json(event), self._message()
+            ).SerializeToString(), {}
+        except Exception as error:  # The library's errors have no common base.
+            raise InvalidArgument(f"the event does not match the message {self._name}: {error}") from error
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Return the event."""
+        path, body = split_prefix(value, headers)
+        _, indexes = self._registry.cached(path, self._locate)
+        if indexes == b"\0" and body.startswith(_FIRST_MESSAGE):
+            indexes = _FIRST_MESSAGE
+        if not body.startswith(indexes):
+            raise InvalidArgument(f"it is another message of {path} than {self._name}")
+        try:
+            plain = self._json.MessageToDict(
+                self._message.FromString(body[len(indexes) :]),
+                always_print_fields_with_no_presence=True,
+                preserving_proto_field_name=True,
+            )
+        except Exception as error:
+            raise InvalidArgument(f"it is not a valid {self._name}: {error}") from error
+        return _converted(codec, plain)
+
+    def _load_writer(self, versions: str) -> bytes:
+        if self._register:
+            found = self._register_file(self._message.DESCRIPTOR.file, versions)
+            return prefix_of(found["id"]) + self._locate(f"schemas/ids/{found['id']}")[1]
+        found, indexes = self._locate(f"{versions}/latest")
+        return prefix_of(found["id"]) + indexes
+
+    def _register_file(self, file: Any, versions: str) -> dict[str, Any]:
+        """Register a `.proto` file after those that it imports. Return its `id` and `version`."""
+        references = [
+            {
+                "name": name,
+                "subject": name,
+                "version": self._register_file(each, versions_path(name))["version"],
+            }
+            for each in file.dependencies
+            if not (name := each.name).startswith(
+                ("google/protobuf/", "google/type/", "confluent/")
+            )  # Built in.
+        ]
+        text = b64encode(file.serialized_pb).decode()
+        schema = {"schemaType": "PROTOBUF", "schema": text, "references": references}
+        self._registry.request(versions, schema)
+        return self._registry.request(versions.removesuffix("/versions"), schema)
+
+    def _locate(self, path: str) -> tuple[dict[str, Any], bytes]:
+        """Return a schema of the registry, and the encoded indexes of the message in it."""
+        found = self._registry.request(f"{path}?format=serialized")
+        _check_kind(found, "PROTOBUF")
+        try:
+            file = self._file.FromString(b64decode(found["schema"], validate=True))
+        except ValueError:  # This registry only returns source text. Assume the order of our own file.
+            file = self._file.FromString(self._message.DESCRIPTOR.file.serialized_pb)
+        for name, indexes in _messages(file.message_type, file.package, ()):
+            if name == self._name:
+                return found, b"\0" if indexes == (0,) else b"".join(map(_zigzag, (len(indexes), *indexes)))
+        raise InvalidArgument(f"the schema {path} has no message {self._name}")
+
+
+def _messages(types: Any, scope: str, above: tuple[int, ...]) -> Iterator[tuple[str, tuple[int, ...]]]:
+    """Yield the full name and the indexes of each message type, including nested ones."""
+    for index, each in enumerate(types):
+        name = f"{scope}.{each.name}".removeprefix(".")
+        yield name, (*above, index)
+        yield from _messages(each.nested_type, name, (*above, index))
+
+
+def _zigzag(number: int) -> bytes:
+    """Return a number that is not negative as a signed varint."""
+    rest, digits = 2 * number, []
+    while rest > 0x7F:
+        digits.append(rest & 0x7F | 0x80)
+        rest >>= 7
+    return bytes([*digits, rest])
+
+
+def _check_kind(found: Mapping[str, Any], expected: str) -> None:
+    if (kind := found.get("schemaType") or "AVRO") != expected:
+        raise InvalidArgument(f"the schema in the registry is {kind}, not {expected}")
+
+
+def _converted(codec: Codec[E], plain: object) -> E:
+    try:
+        # Not strict, because Protobuf gives 64-bit numbers as text.
+        event: E = msgspec.convert(plain, codec.type, strict=False, str_keys=True, dec_hook=received_hook)
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"not a valid {type_name(codec.type)}: {error}") from error
+    return event
+
+
+def _library(module: str, extra: str) -> Any:
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise InvalidConfiguration(
+            f"{module} is not installed", hint=f"pip install 'coterie[{extra}]'"
+        ) from error

@@ -1,0 +1,44 @@
+"""What the console has to know before it can draw anything."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from ...errors import CoterieError
+from ...kernel import Runtime
+from ...version import __version__
+from .chaos import faults
+from .demo import demo_progress
+from .registry import query
+
+__all__ = ["About", "about"]
+
+
+class About(msgspec.Struct, frozen=True):
+    """The app, and the node that answers. The gateway fills in who is asking."""
+
+    app: str
+    target: str
+    """How commands name the app."""
+    version: str
+    node: str
+    chaos: bool
+    """Whether faults can be injected."""
+    demo: bool
+    """Whether `coterie demo` started this node."""
+    time: float
+    principal: str = ""
+    may_act: bool = True
+
+
+@query("status")
+async def about(runtime: Runtime) -> About:
+    """Describe the app without asking any other node, or the engine."""
+    chaos = False
+    with suppress(CoterieError):
+        await faults(runtime)
+        chaos = True
+    app, demo = runtime.app, await demo_progress(runtime) is not None
+    return About(app.name, app.target, __version__, runtime.name, chaos, demo, runtime.ports.clock.time())

@@ -1,0 +1,170 @@
+"""Actors: where they live, which are hot, and their reminders."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ...errors import NotFound
+from ...kernel import Runtime, read_all
+from ...kernel.names import unquoted
+from ...kernel.reading import pages
+from ...ports.store import Commit, version_of
+from ...work.actors import ActorSpec
+from ...work.actors.facts import ActiveActor, NodeActors
+from ...work.actors.records import PARTITIONS, group_keys, partition_of, read_reminder
+from .cluster import ask_all, members_of
+from .registry import action, find, query
+from .values import Limit, for_tenant, json_of, shown
+
+__all__ = [
+    "ActorDetail",
+    "ActorType",
+    "Actors",
+    "ReminderSummary",
+    "activations",
+    "actor",
+    "actors",
+    "cancel_reminder",
+    "reminders",
+]
+
+
+class ActorType(msgspec.Struct, frozen=True):
+    """How the actors of one type are spread. Calls to an `unowned` partition wait for an owner."""
+
+    name: str
+    partitions: int
+    unowned: int
+    nodes: list[NodeActors]
+
+
+class Actors(msgspec.Struct, frozen=True):
+    """All actor types, and the nodes that did not answer."""
+
+    types: list[ActorType]
+    silent: list[str]
+
+
+class ReminderSummary(msgspec.Struct, frozen=True):
+    """A reminder. `due` is its next attempt, in seconds since 1970. `error` is the type of its last error."""
+
+    type: str
+    key: str
+    tenant: str
+    name: str
+    due: float
+    every_s: float | None
+    failures: int
+    error: str
+
+
+class ActorDetail(msgspec.Struct, frozen=True):
+    """One actor. `node` is empty while its partition has no owner. At version 0, no state is saved."""
+
+    type: str
+    key: str
+    partition: int
+    node: str
+    active: bool
+    state: str | None
+    """As JSON, or None if it must not be shown."""
+    version: int
+    reminders: list[ReminderSummary]
+    """The first 100."""
+
+
+@query("actors list")
+async def actors(runtime: Runtime) -> Actors:
+    """Return the partitions, the activations and the load of each actor type on each node."""
+    specs = runtime.app.declared(ActorSpec)
+    if not specs:
+        return Actors([], [])
+    answers, types = await ask_all(runtime, "actors", dict[str, NodeActors]), []
+    for name, spec in sorted(specs.items()):
+        owned = len(await read_all(runtime.ports.store, spec.keys.owners))
+        nodes = [each[name] for each in answers.answered.values() if name in each]
+        types.append(ActorType(name, PARTITIONS, PARTITIONS - owned, nodes))
+    return Actors(types, answers.silent)
+
+
+@query("actors active", data=True)
+async def activations(runtime: Runtime, name: str = "", *, limit: Limit = 20) -> list[ActiveActor]:
+    """Return the actors that are in memory, of all types or of one: the hot ones first, then by load."""
+    return await _active(runtime, name and _spec(runtime, name).name, "", limit)
+
+
+@query("actors show", data=True)
+async def actor(runtime: Runtime, name: str, key: str, *, tenant: str | None = None) -> ActorDetail:
+    """Return where an actor lives, its saved state and its reminders, without activating it."""
+    spec, store = _spec(runtime, name), runtime.ports.store
+    with for_tenant(tenant):
+        path = spec.path(key)
+    partition, states = partition_of(path), spec.states
+    owner = await store.get(group_keys(runtime.app.name).owner(spec.keys.unit, partition))
+    node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
+    entry = await store.get(spec.keys.states + path)
+    text = json_of(states.codec, states.type() if entry is None else states.decode(entry))
+    state = shown(runtime, text, encrypted=states.encrypt is not None)
+    active = bool(await _active(runtime, name, path, 1))
+    found = await _reminders(runtime, spec, spec.keys.reminder(path), 100, failing=False)
+    return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)
+
+
+@query("actors reminders", data=True)
+async def reminders(
+    runtime: Runtime, name: str = "", *, failing: bool = False, limit: Limit = 100
+) -> list[ReminderSummary]:
+    """Return the first reminders that a scan finds, of all actor types or of one."""
+    found: list[ReminderSummary] = []
+    for spec in [_spec(runtime, name)] if name else runtime.app.declared(ActorSpec).values():
+        found += await _reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
+    return sorted(found, key=lambda each: each.due)
+
+
+@action(
+    "actors cancel-reminder",
+    title="Cancel the reminder {reminder} of {name}[{key!r}]?",
+    consequence="It does not run again unless the actor sets it again.",
+    done="The reminder was cancelled.",
+)
+async def cancel_reminder(
+    runtime: Runtime, name: str, key: str, reminder: str, *, tenant: str | None = None
+) -> None:
+    """Delete a reminder; raise `NotFound` if it is not set."""
+    spec = _spec(runtime, name)
+    with for_tenant(tenant):
+        stored = spec.keys.reminder(spec.path(key), reminder)
+    if await runtime.ports.store.get(stored) is None:
+        raise NotFound(
+            f"{name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"
+        )
+    await runtime.ports.store.commit(Commit((), (stored,)))
+    await ask_all(runtime, "actor_edited", object, body=stored)
+
+
+def _spec(runtime: Runtime, name: str) -> ActorSpec:
+    return find("actor", name, runtime.app.declared(ActorSpec))
+
+
+async def _active(runtime: Runtime, name: str, path: str, limit: int) -> list[ActiveActor]:
+    answers = await ask_all(runtime, "activations", list[ActiveActor], body=(name, path, limit))
+    found = (each for answer in answers.answered.values() for each in answer)
+    return sorted(found, key=lambda each: (not each.hot, -each.messages_per_s, each.type, each.key))[:limit]
+
+
+async def _reminders(
+    runtime: Runtime, spec: ActorSpec, prefix: str, limit: int, *, failing: bool
+) -> list[ReminderSummary]:
+    found = []
+    async for page in pages(runtime.ports.store, prefix):
+        for entry in page:
+            if (each := read_reminder(entry.value)).failures or not failing:
+                tenant, key = spec.split(each.path)
+                name = unquoted(entry.key.rpartition("/")[2])
+                timing = each.next_attempt, each.every_s
+                found.append(
+                    ReminderSummary(spec.name, key, tenant, name, *timing, each.failures, each.error)
+                )
+        if len(found) >= limit:
+            break
+    return found[:limit]

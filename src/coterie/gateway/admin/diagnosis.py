@@ -1,0 +1,373 @@
+"""The rules of `coterie doctor`: functions from facts to findings. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from shlex import quote
+
+import msgspec
+
+from ...edge.registry import EdgeRecord
+from ...events.facts import GroupFacts
+from ...kernel import PolicyEventKind
+from ...kernel.detection.health import DEATHS_S, RECENT_S, Health
+from ...kernel.membership import Member
+from ...kernel.membership.machine import MemberState
+from ...kernel.telemetry.logs import ErrorGroup, redact
+from ...ports import Durability
+from ...state.coordination.inspection import Queue, deadlocks
+from ...state.strong.two_phase import GlobalTransaction
+from ...work.schedules.inspection import JobState
+from ...work.workflows.records import Head
+from .checks import CHECKS, Area, Urgency
+from .facts import NodeFacts
+from .indexes import IndexSummary
+from .replicas import Replication
+from .splits import SplitSummary
+from .text import counted, listed, span
+
+__all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
+
+LAG_S = 60.0
+MAX_COUNTED = 100
+"""Parked runs and dead letters have to be read to be counted."""
+_CLOCKS_S = 1.0
+_MIXED_S = 86400.0
+_HELD_S = 3600.0
+_IN_DOUBT_S = 60.0
+_EDGE_EXPIRY_S = 35 * 86400.0
+"""An edge without a warning can go offline for a month."""
+_CRASH_LOOP = 3
+_MAX_ALIKE = 5
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """One thing that is wrong."""
+
+    check: str
+    urgency: Urgency
+    area: Area
+    summary: str
+    consequence: str
+    command: str
+    """The first `TARGET` in it stands for the program."""
+    subjects: tuple[str, ...]
+    """The nodes, runs, methods, topic, lock, job or error groups that it is about."""
+
+
+@dataclass
+class Facts:
+    """What the nodes and the engine said at about `now`, in seconds since 1970."""
+
+    now: float
+    members: list[Member]
+    engines: dict[str, Durability]
+    nodes: dict[Member, NodeFacts] = field(default_factory=dict)
+    silent: dict[Member, str] = field(default_factory=dict)
+    health: dict[Member, Health] = field(default_factory=dict)
+    clocks: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """By how many seconds each node's clock is ahead, at least and at most; the bounds of NTP (RFC 5905)."""
+    errors: list[ErrorGroup] = field(default_factory=list)
+    locks: list[Queue] = field(default_factory=list)
+    jobs: list[JobState] = field(default_factory=list)
+    parked: list[Head] = field(default_factory=list)
+    transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
+    indexes: list[IndexSummary] = field(default_factory=list)
+    splits: list[SplitSummary] = field(default_factory=list)
+    dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
+    """The group and the error of each, by topic."""
+    groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
+    """Each group with its topic, and by how many events its lag grew between two looks."""
+    replication: Replication | None = None
+    edges: list[EdgeRecord] = field(default_factory=list)
+    unread: dict[str, str] = field(default_factory=dict)
+    """What could not be read, and why."""
+
+
+def finding(check: str, summary: str, *subjects: str, **words: object) -> Finding:
+    """Return a finding of `check`. `subjects` and `words` fill in its command, quoted for a shell."""
+    known = CHECKS[check]
+    return Finding(
+        check=check,
+        urgency=known.urgency,
+        area=known.area,
+        summary=redact(summary, 600).rstrip(".") + ".",
+        consequence=known.consequence,
+        command=known.command.format(
+            *map(_argument, subjects), **{k: quote(str(v)) for k, v in words.items()}
+        ),
+        subjects=subjects,
+    )
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """Return what is wrong, most urgent first. Of one check there are five findings at most."""
+    found = defaultdict[str, list[Finding]](list)
+    for rule in _RULES:
+        for each in rule(facts):
+            found[each.check].append(each)
+    for alike in found.values():
+        if more := len(alike[_MAX_ALIKE:]):
+            last = alike[_MAX_ALIKE - 1]
+            summary = f"{last.summary} There are {more:,} more like this."
+            alike[_MAX_ALIKE - 1 :] = [msgspec.structs.replace(last, summary=summary)]
+    return [each for check in CHECKS for each in found[check]]
+
+
+def _engine(facts: Facts) -> Iterator[Finding]:
+    if cut := {m.name: health.probe.engine for m, health in facts.health.items() if health.probe.engine}:
+        summary = f"{listed(cut)} cannot reach the engine: {cut[min(cut)]}"
+        yield finding("engine_unreachable", summary, *sorted(cut))
+    if facts.unread:
+        yield finding(
+            "unchecked", f"The doctor could not read {listed(facts.unread)}: {min(facts.unread.values())}"
+        )
+    for engine, durability in facts.engines.items():
+        if durability < Durability.POWER_LOSS:
+            loses = "a crash" if durability is Durability.NONE else "a power loss"
+            summary = f"The engine {engine} does not sync writes to disk, so {loses} can lose them"
+            yield finding("engine_without_sync", summary, engine)
+
+
+def _nodes(facts: Facts) -> Iterator[Finding]:
+    silent = {m.name: why for m, why in facts.silent.items() if m.state is not MemberState.DRAINING}
+    if not facts.members:
+        yield finding("no_nodes", "No node is running")
+    elif silent:
+        summary = f"There is no answer from {listed(silent)}: {silent[min(silent)]}"
+        yield finding("node_silent" if facts.nodes else "all_silent", summary, *silent)
+    views = {m.name: view for m, node in facts.nodes.items() if (view := node.detection) is not None}
+    for member, node in facts.nodes.items():
+        name = member.name
+        if reasons := [each for each in node.reasons if "draining" not in each]:
+            yield finding("node_not_ready", f"{name} is not ready: {'; '.join(reasons)}", name)
+        if cut := [other.name for other, health in facts.health.items() if member.id in health.probe.peers]:
+            yield finding("partition", f"{listed(cut)} cannot reach {name} at {member.address}", name)
+        elif member.unreachable:
+            summary = f"Other hosts cannot reach {name} at {member.address}: {member.unreachable}"
+            yield finding("partition", summary, name)
+        elif doubters := [other for other, view in views.items() if member.id in view.suspects]:
+            yield finding("node_suspected", f"{name} answers, but is suspected by {listed(doubters)}", name)
+
+
+def _deaths(facts: Facts) -> Iterator[Finding]:
+    deaths = {death.id: death for health in facts.health.values() for death in health.deaths}.values()
+    running = {member.name for member in facts.members}
+    for name, count in sorted(Counter(death.name for death in deaths).items()):
+        ago = span(min(death.ago_s for death in deaths if death.name == name))
+        if count >= _CRASH_LOOP:
+            yield finding("crash_loop", f"{name} has died {count} times within {span(DEATHS_S)}", name)
+        elif name in running:
+            yield finding("node_restarted", f"{name} died or lost its lease {ago} ago, and is back", name)
+        elif facts.replication and any(e.name == name and e.state == "up" for e in facts.replication.nodes):
+            yield finding(
+                "engine_unreachable", f"{name} lost its lease {ago} ago, but is still running", name
+            )
+        else:
+            yield finding(
+                "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name
+            )
+
+
+def _clocks(facts: Facts) -> Iterator[Finding]:
+    if facts.clocks:
+        lowest, ahead = max((low, name) for name, (low, _) in facts.clocks.items())
+        highest, behind = min((high, name) for name, (_, high) in facts.clocks.items())
+        if lowest - highest > _CLOCKS_S:  # A slow answer widens the bounds, so it cannot cause a finding.
+            summary = f"The clock of {ahead} is {span(lowest - highest)} ahead of that of {behind}"
+            yield finding("clocks_apart", summary, ahead, behind)
+
+
+def _versions(facts: Facts) -> Iterator[Finding]:
+    parts = defaultdict[str, dict[object, list[Member]]](dict)
+    for member in sorted(facts.members, key=lambda each: each.started):
+        versions: dict[str, object] = {"Coterie": member.version}
+        versions |= {f"the topic {topic}": fingerprint for topic, fingerprint in member.schemas}
+        versions |= {f"the workflow {each.partition('@')[0]}": each for each in sorted(member.workflows)}
+        for part, version in versions.items():
+            parts[part].setdefault(version, []).append(member)
+    for part, by_version in parts.items():
+        oldest, *newer = by_version.values()
+        if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_S:
+            names = [member.name for member in oldest]
+            summary = f"Nodes have run different versions of {part} for {span(mixed_s)}"
+            yield finding("mixed_versions", f"{summary}; the earlier one is on {listed(names)}", *names)
+            return
+
+
+def _security(facts: Facts) -> Iterator[Finding]:
+    for member, node in facts.nodes.items():
+        if warning := (tls := node.blocks.get("tls", {})).get("warning"):
+            summary = f"The certificate of {member.name} expires at {tls.get('expires')}: {warning}"
+            yield finding("certificate", summary, member.name)
+        for state in node.blocks.get("secrets", {}).values():
+            if not state.startswith("from "):
+                yield finding("stale_secret", f"On {member.name}, {state}", member.name)
+
+
+def _policies(facts: Facts) -> Iterator[Finding]:
+    addresses = {"", *(member.address for member in facts.members)}  # Breakers of dead nodes never close.
+    for kind, check, summary in (
+        (PolicyEventKind.BUDGET_SPENT, "retry_budget", "Calls to {} used up their retry budget on {}"),
+        (PolicyEventKind.SHED, "overload", "Calls to {} were refused because of overload on {}"),
+        (PolicyEventKind.OPEN, "breaker_open", "The circuit breaker for {} is open on {}"),
+    ):
+        nodes = defaultdict[str, set[str]](set)
+        for member, health in facts.health.items():
+            for event in health.policies:
+                if event.kind is kind and event.target in addresses:
+                    nodes[event.name].add(member.name)
+        for name in sorted(nodes):
+            yield finding(check, summary.format(name, listed(nodes[name])), name)
+
+
+def _locks(facts: Facts) -> Iterator[Finding]:
+    for deadlock in deadlocks(facts.locks):
+        queue = deadlock.cycle[0][1]
+        yield finding(
+            "deadlock",
+            f"There is a deadlock: {deadlock}",
+            queue.name,
+            kind=queue.kind,
+            token=queue.holders[0].version,
+        )
+    for queue in facts.locks:
+        if queue.kind == "election" or not (holders := queue.holders):  # Leaders are meant to stay.
+            continue
+        # A request only says when it was made, so the time includes its wait.
+        if (held_s := facts.now - holders[0].request.since) >= _HELD_S:
+            waiting = counted(len(queue.requests) - len(holders), "task")
+            summary = f"{holders[0]} still holds the {queue} after {span(held_s)}, with {waiting} waiting"
+            yield finding("lock_held", summary, queue.name, kind=queue.kind, token=holders[0].version)
+
+
+def _jobs(facts: Facts) -> Iterator[Finding]:
+    for state in facts.jobs:
+        ended = [run for run in state.history if run.status in {"done", "failed", "crashed"}]
+        if ended and (last := ended[-1]).status != "done" and not state.paused:
+            summary = f"The last run of the job {state.job.name} failed: {last.error or 'its node died'}"
+            yield finding("job_failed", summary, state.job.name)
+
+
+def _workflows(facts: Facts) -> Iterator[Finding]:
+    if facts.parked:
+        first, count = facts.parked[0], len(facts.parked)
+        many = f"{_at_least(count, 'run')} are parked, among them {first.path}"
+        summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.error}"
+        yield finding("parked_workflows", summary, *(head.path for head in facts.parked))
+
+
+def _topics(facts: Facts) -> Iterator[Finding]:
+    for topic, letters in sorted(facts.dead_letters.items()):
+        if letters:
+            group, error = letters[-1]
+            summary = f"The topic {topic} has {_at_least(len(letters), 'dead letter')}"
+            yield finding("dead_letters", f"{summary}. The group {group} failed with {error}", topic, group)
+    for topic, each, growth in sorted(facts.groups, key=lambda row: (row[0], row[1].group)):
+        if (age_s := each.oldest_s or 0) >= LAG_S:
+            trend = f", and its lag is {'growing' if growth > 0 else 'shrinking'}" if growth else ""
+            behind = f"{counted(each.lag, 'event')} and {span(age_s)} behind"
+            yield finding("lag", f"The group {each.group} is {behind} on {topic}{trend}", topic, each.group)
+
+
+def _actors(facts: Facts) -> Iterator[Finding]:
+    for member, node in facts.nodes.items():
+        name, status = member.name, node.blocks.get("actors", {})
+        if failing := status.get("failing_reminders"):
+            yield finding("reminders_failing", f"{name} has {counted(failing, 'failing reminder')}", name)
+        if hot := status.get("hot"):
+            yield finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name)
+
+
+def _transactions(facts: Facts) -> Iterator[Finding]:
+    for id_, each in facts.transactions.items():
+        if each.error or facts.now - each.began >= _IN_DOUBT_S:
+            summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
+            yield finding(
+                "in_doubt", f"{summary}: {each.error or f'it involves {listed(each.branches)}'}", id_
+            )
+
+
+def _splits(facts: Facts) -> Iterator[Finding]:
+    for split in facts.splits:
+        for each in split.databases:
+            if each.problem:
+                summary = f"The database {each.url or each.id} of the split {split.name}: {each.problem}"
+                yield finding("split_database", summary, split.name)
+
+
+def _edges(facts: Facts) -> Iterator[Finding]:
+    for edge in facts.edges:
+        if edge.problem:
+            yield finding("edge_refused", f"The edge {edge.name} cannot sync: {edge.problem}", edge.name)
+        if edge.expires is not None and abs(left_s := edge.expires - facts.now) < _EDGE_EXPIRY_S:
+            when = f"expires in {span(left_s)}" if left_s > 0 else f"expired {span(-left_s)} ago"
+            yield finding("edge_credential", f"The credential of the edge {edge.name} {when}", edge.name)
+
+
+def _indexes(facts: Facts) -> Iterator[Finding]:
+    for each in facts.indexes:
+        summary = f"The index {each.id} of the map {each.map} is {each.state}"
+        if each.state == "obsolete":
+            yield finding("obsolete_index", summary, f"{each.map}/{each.id}")
+        elif each.duplicates:
+            summary = f"The unique index {each.id} of the map {each.map} has duplicates"
+            yield finding("index_duplicates", summary, each.map)
+        elif each.state != "ready" and facts.members:
+            yield finding("index_not_ready", summary, each.map)
+
+
+def _replicas(facts: Facts) -> Iterator[Finding]:
+    if facts.replication is None:
+        return
+    up = {node.name for node in facts.replication.nodes if node.state == "up"}
+    for node in facts.replication.nodes:
+        if node.refusal:
+            yield finding(
+                "replica_failing", f"{node.name} does not accept changes: {node.refusal}", node.name
+            )
+        elif node.state == "unreachable" and node.silent_s >= LAG_S:
+            yield finding(
+                "replica_lost",
+                f"The replica {node.name} has not answered for {span(node.silent_s)}",
+                node.name,
+            )
+    for each in facts.replication.maps if up else ():
+        slowest = max((c for c in each.copies if c.node in up), key=lambda copy: copy.lag_s, default=None)
+        if slowest is not None and slowest.lag_s >= LAG_S:
+            behind = f"{counted(slowest.behind or 0, 'change')} and {span(slowest.lag_s)} behind"
+            yield finding("replica_lag", f"{slowest.node} is {behind} on the map {each.name}", each.name)
+        if each.available < each.replicas:
+            summary = f"Some keys of {each.name} have {each.available} of their {each.replicas} replicas"
+            yield finding("under_replicated" if each.available else "keys_unavailable", summary, each.name)
+
+
+def _logs(facts: Facts) -> Iterator[Finding]:
+    # Steps, handlers and jobs are retried, and have findings of their own if that does not help.
+    covered = {"coterie.workflows", "coterie.topics", "coterie.coordination"}
+    if groups := [each for each in facts.errors if each.logger not in covered or not each.type]:
+        worst = max(groups, key=lambda each: each.count)
+        summary = f"{counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
+        yield finding("errors", f"{summary}. The most frequent: {worst.message}", worst.id)
+    if dropped := {
+        m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
+    }:
+        summary = f"{listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
+        yield finding("logs_dropped", summary, *sorted(dropped))
+
+
+_RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
+    *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas, _edges),
+    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _indexes, _logs),
+)
+
+
+def _at_least(count: int, noun: str) -> str:
+    return f"{count} or more {noun}s" if count == MAX_COUNTED else counted(count, noun)
+
+
+def _argument(text: str) -> str:
+    """Quote the last argument of a command. A name that a stranger chose must not turn into an option."""
+    return f"-- {quote(text)}" if text.startswith("-") else quote(text)

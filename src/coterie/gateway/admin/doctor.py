@@ -1,0 +1,144 @@
+"""`doctor` gathers facts from the nodes and the engine. The rules in `diagnosis` judge them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import aclosing
+from typing import Any
+
+import msgspec
+
+from ...errors import CoterieError
+from ...events import Subscription, Topic
+from ...events.dead_letters import DeadLetters
+from ...events.facts import facts_of
+from ...kernel import GlobalTransactions, Runtime
+from ...kernel.detection.health import RECENT_S, Health
+from ...kernel.membership import Member
+from ...state.coordination import Coordination
+from ...state.coordination.inspection import scan_queues
+from ...work.schedules.inspection import job_states
+from ...work.schedules.schedule import Job
+from ...work.workflows import Runs, Status
+from ...work.workflows.history import Filter, find_runs
+from .cluster import TIMEOUT_S, ask_all, members_of
+from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
+from .edges import edges
+from .facts import NodeFacts
+from .indexes import indexes
+from .logs import errors
+from .registry import query
+from .replicas import replication
+from .splits import splits
+
+__all__ = ["Diagnosis", "doctor", "gather"]
+
+_ENGINE_TIMEOUT_S = 5.0
+
+
+class Diagnosis(msgspec.Struct, frozen=True):
+    """What is wrong at `time`, in seconds since 1970."""
+
+    time: float
+    nodes: int
+    """How many nodes answered."""
+    findings: list[Finding]
+    """The most urgent first."""
+
+
+@query("doctor")
+async def doctor(runtime: Runtime) -> Diagnosis:
+    """Return what is wrong now. What cannot be checked is a finding, too."""
+    facts = await gather(runtime)
+    return Diagnosis(facts.now, len(facts.nodes), diagnose(facts))
+
+
+async def gather(runtime: Runtime) -> Facts:
+    """Ask all nodes and read the engine, all at once and for a bounded time."""
+    ports = runtime.ports
+    guarantees = [port.guarantees for port in (ports.store, ports.log) if port is not None]
+    facts = Facts(
+        ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
+    )
+
+    async def read(what: str, work: Awaitable[None]) -> None:
+        try:
+            async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
+                await work
+        except (CoterieError, TimeoutError) as error:
+            facts.unread[what] = getattr(error, "message", "the engine did not answer in time")
+
+    topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
+    await asyncio.gather(
+        *(_health(runtime, facts, member) for member in facts.members),
+        _nodes(runtime, facts),
+        _replicas(runtime, facts),
+        read("locks and jobs", _coordination(runtime, facts)),
+        read("workflows", _workflows(runtime, facts)),
+        read("indexes", _indexes(runtime, facts)),
+        read("splits", _splits(runtime, facts)),
+        read("transactions", _transactions(runtime, facts)),
+        *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
+    )
+    return facts
+
+
+async def _nodes(runtime: Runtime, facts: Facts) -> None:
+    answers, recent = await asyncio.gather(
+        ask_all(runtime, "facts", NodeFacts, members=facts.members), errors(runtime, since_s=RECENT_S)
+    )
+    facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
+
+
+async def _replicas(runtime: Runtime, facts: Facts) -> None:
+    facts.replication, facts.edges = await asyncio.gather(replication(runtime, count=False), edges(runtime))
+
+
+async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
+    asked = runtime.ports.clock.time()
+    answers = await ask_all(runtime, "health", Health, body=TIMEOUT_S.get() / 2, members=[member])
+    if (health := answers.answered.get(member)) is not None:
+        facts.health[member] = health
+        facts.clocks[member.name] = health.sent - runtime.ports.clock.time(), health.received - asked
+
+
+async def _coordination(runtime: Runtime, facts: Facts) -> None:
+    here: Coordination = runtime.bindings[Coordination]
+    facts.locks = await scan_queues(here.store, here.app)
+    facts.jobs = await job_states(here, runtime.app.declared(Job).values())
+
+
+async def _workflows(runtime: Runtime, facts: Facts) -> None:
+    if (runs := runtime.bindings.get(Runs)) is not None:
+        facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
+
+
+async def _transactions(runtime: Runtime, facts: Facts) -> None:
+    if (coordinator := runtime.bindings.get(GlobalTransactions)) is not None:
+        facts.transactions = await coordinator.records()
+
+
+async def _indexes(runtime: Runtime, facts: Facts) -> None:
+    facts.indexes = await indexes(runtime)
+
+
+async def _splits(runtime: Runtime, facts: Facts) -> None:
+    facts.splits = await splits(runtime)
+
+
+async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:
+    letters = facts.dead_letters[topic.name] = []
+    async with aclosing(DeadLetters(runtime, topic).open()) as found:
+        while len(letters) < MAX_COUNTED and (letter := await anext(found, None)) is not None:
+            letters.append((letter.group, dict(letter.stored.record.headers)["error"]))
+    # A group that was removed from the program leaves its offsets behind, and falls behind for ever.
+    wanted = {*runtime.app.declared(Subscription), *(s for each in facts.members for s in each.subscriptions)}
+    before = {
+        g.group: g for g in (await facts_of(runtime, topic)).groups if f"{g.group}/{topic.name}" in wanted
+    }
+    after = before
+    if any((group.oldest_s or 0) >= LAG_S for group in before.values()):
+        await asyncio.sleep(TIMEOUT_S.get() / 3)
+        after = before | {group.group: group for group in (await facts_of(runtime, topic)).groups}
+    facts.groups += [(topic.name, after[name], after[name].lag - old.lag) for name, old in before.items()]

@@ -1,0 +1,31 @@
+"""Edge nodes: which are connected, when the others were last seen, and what they have sent."""
+
+from __future__ import annotations
+
+import asyncio
+
+from ...edge.registry import EdgeRecord, Registry
+from ...errors import Unavailable
+from ...kernel import Runtime
+from .cluster import TIMEOUT_S, ask_all
+from .registry import query
+
+__all__ = ["edges"]
+
+
+@query("edges")
+async def edges(runtime: Runtime) -> list[EdgeRecord]:
+    """Return the edges of the last 90 days, by name; without the Store, the connected ones."""
+    records, answers = await asyncio.gather(_stored(runtime), ask_all(runtime, "edges", list[EdgeRecord]))
+    for connected in answers.answered.values():
+        records += connected
+    latest = {(each.name, each.principal): each for each in sorted(records, key=lambda each: each.seen_at)}
+    return [latest[key] for key in sorted(latest)]
+
+
+async def _stored(runtime: Runtime) -> list[EdgeRecord]:
+    try:
+        async with asyncio.timeout(TIMEOUT_S.get()):
+            return await Registry(runtime).records()
+    except (Unavailable, TimeoutError):
+        return []

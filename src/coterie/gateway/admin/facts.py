@@ -1,0 +1,67 @@
+"""What a node tells about itself, to `coterie status` and to other nodes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ...kernel.detection import DetectionStatus
+from ...kernel.membership import Member
+
+__all__ = ["NodeFacts", "NodeStatus", "status_of"]
+
+
+class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's own account of itself."""
+
+    id: str
+    name: str
+    app: str
+    version: str
+    uptime_s: float
+    ready: bool
+    reasons: tuple[str, ...]
+    """Why it is not ready."""
+    engines: dict[str, dict[str, int | float | str]]
+    blocks: dict[str, dict[str, Any]]
+    """What each block says about itself; see their `status`."""
+
+    @property
+    def calls(self) -> int:
+        """How many calls it has answered."""
+        return int(self.blocks["services"]["calls"])
+
+    @property
+    def pending(self) -> int:
+        """How many calls it is answering now."""
+        return int(self.blocks["services"]["pending"])
+
+    @property
+    def members(self) -> int:
+        """How many members it sees, itself included."""
+        return int(self.blocks["membership"]["members"])
+
+    @property
+    def detection(self) -> DetectionStatus | None:
+        """What it thinks of the others; None where gossip is turned off."""
+        status = self.blocks.get("detection")
+        return None if status is None else msgspec.convert(status, DetectionStatus)
+
+
+class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A member as the Store knows it, and what it said when asked: `facts`, or why there are none."""
+
+    member: Member
+    facts: NodeFacts | None
+    error: str = ""
+
+
+def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
+    """Return the status of a node that has answered. It has no facts if this version cannot read them."""
+    try:
+        _ = facts.calls, facts.pending, facts.members, facts.detection
+    except (LookupError, TypeError, ValueError, msgspec.DecodeError):
+        why = f"its answer cannot be read; it runs Coterie {facts.version}"
+        return NodeStatus(member=member, facts=None, error=why)
+    return NodeStatus(member=member, facts=facts)

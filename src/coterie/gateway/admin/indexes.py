@@ -1,0 +1,125 @@
+"""Secondary indexes of strong maps: list them, build one again, and drop an obsolete one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+
+from ...errors import InvalidArgument, NotFound
+from ...kernel import Runtime
+from ...kernel.reading import read_all
+from ...ports.codec.encryption import MissingKey
+from ...ports.store import Check, Commit, Entry, Put
+from ...state.strong.catalog import Catalog
+from ...state.strong.index_records import read_backfill
+from ...state.strong.layout import INDEX, UNIQUE
+from .maps import find_map
+from .registry import action, find, query
+
+__all__ = ["IndexSummary", "drop_index", "duplicates", "indexes", "reindex"]
+
+_REINDEX_S = 3600.0
+_MAX_CHECKED = 100_000
+
+
+class IndexSummary(msgspec.Struct, frozen=True):
+    """An index that the Store has or the app declares."""
+
+    map: str
+    id: str
+    """Its name and the fingerprint of its definition."""
+    state: Literal["ready", "building", "waiting for older nodes", "obsolete"]
+    """An index is obsolete if neither this program nor any running node declares it."""
+    pending: int
+    """Writes of programs without the index since the last lookup, counted up to 1,000."""
+    duplicates: bool = False
+    """Whether entries share a term although the index is unique. Its first 100,000 terms are checked."""
+
+
+def _declared(catalog: Catalog) -> set[str]:
+    others = (path for member in catalog.membership.members for path in member.indexes or ())
+    return {*catalog.indexes, *(path.removesuffix(UNIQUE) for path in others)}
+
+
+async def _existing(catalog: Catalog) -> dict[str, Entry]:
+    entries = await read_all(catalog.store, catalog.prefix)
+    return {each.key.removeprefix(catalog.prefix): each for each in entries}
+
+
+async def _duplicates(catalog: Catalog, path: str) -> list[str]:
+    if (index := catalog.indexes.get(path)) is not None and index.unique:
+        with suppress(MissingKey):
+            return await index.records(catalog).duplicates(_MAX_CHECKED)
+    return []
+
+
+async def duplicates(runtime: Runtime) -> dict[str, list[str]]:
+    """Return, for each unique index that has duplicates, the keys of the first two entries with one term."""
+    catalog: Catalog = runtime.bindings[Catalog]
+    return {path: keys for path in catalog.indexes if (keys := await _duplicates(catalog, path))}
+
+
+@query("map indexes")
+async def indexes(runtime: Runtime) -> list[IndexSummary]:
+    """Return the indexes of all strong maps."""
+    catalog: Catalog = runtime.bindings[Catalog]
+    stored = await _existing(catalog)
+    declared, found = _declared(catalog), list[IndexSummary]()
+    for path in sorted(declared | stored.keys()):
+        name, _, id_ = path.partition("/")
+        pending = len((await catalog.store.scan(f"{catalog.derived(name)}{id_}/pending/")).entries)
+        if path not in declared:
+            found.append(IndexSummary(name, id_, "obsolete", pending))
+        elif read_backfill(stored.get(path)).ready:
+            found.append(IndexSummary(name, id_, "ready", pending, bool(await _duplicates(catalog, path))))
+        else:
+            mixed = catalog.has_unfenced_nodes()
+            found.append(IndexSummary(name, id_, "waiting for older nodes" if mixed else "building", pending))
+    return found
+
+
+@action(
+    "map reindex",
+    title="Build the index {index} of {name} again?",
+    consequence="Until it is complete, lookups scan the map, or fail if the map is large.",
+    done="The index is ready.",
+)
+async def reindex(runtime: Runtime, name: str, index: str) -> None:
+    """Run the backfill of an index again, and wait up to an hour for it."""
+    found = find("index", index.partition(".")[0], find_map(runtime, name).indexes)
+    catalog: Catalog = runtime.bindings[Catalog]
+    await catalog.store.commit(Commit((Put(catalog.prefix + found.path, b""),)))
+    await found.wait_ready(_REINDEX_S)
+
+
+@action(
+    "map drop-index",
+    title="Drop the index {path}?",
+    consequence="The entries of the map stay. A program that declares the index has to build it again.",
+    done="Dropped.",
+)
+async def drop_index(runtime: Runtime, path: str) -> None:
+    """Delete the records of an obsolete index, named as `map/id`. Run it again if it was interrupted."""
+    catalog: Catalog = runtime.bindings[Catalog]
+    store, (name, _, index) = catalog.store, path.partition("/")
+    if path in _declared(catalog):
+        raise InvalidArgument(
+            f"the index {path} is still declared", hint="remove it from the program, and upgrade every node"
+        )
+    key, prefix = catalog.prefix + path, f"{catalog.derived(name)}{index}/"
+    if path not in await _existing(catalog):
+        raise NotFound(
+            f"there is no index {path}", hint="name it as MAP/ID; `coterie map indexes` shows both"
+        )
+    # Each commit also resets the backfill, in case a program that declares the index starts meanwhile.
+    reset = await store.commit(Commit((Put(key, b""),)))
+    await catalog.layout.withdraw({name: INDEX + index}, Check(key, reset))
+    size = store.guarantees.max_commit_keys - 1
+    after, more = "", True
+    while more:
+        page = await store.scan(prefix, after=after, limit=size)
+        keys = tuple(each.key for each in page.entries)
+        await store.commit(Commit((Put(key, b""),), keys) if page.more else Commit((), (*keys, key)))
+        after, more = max(keys, default=""), page.more

@@ -1,0 +1,163 @@
+"""Scheduled jobs: when they are due, how their ticks ended, and how to pause or start them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ...errors import NotFound, most_similar
+from ...kernel import Runtime
+from ...state.coordination import Coordination, Job, Run, RunStatus
+from ...work.schedules.cron import Cron, Every
+from ...work.schedules.inspection import JobState, job_states
+from ...work.schedules.machine import JobPolicy
+from ...work.schedules.words import in_words
+from .registry import action, query
+
+__all__ = [
+    "JobSummary",
+    "Jobs",
+    "ScheduleSummary",
+    "TickSummary",
+    "find_job",
+    "jobs",
+    "pause_job",
+    "resume_job",
+    "run_job",
+]
+
+
+class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A tick and how it ended. Times are in seconds since 1970."""
+
+    tick: float
+    outcome: RunStatus
+    node: str | None
+    node_gone: bool
+    started: float | None
+    took_s: float | None
+    attempt: int
+    tries: int
+    ticks: int
+    """More than one if several in a row were missed."""
+    error: str | None
+
+
+class ScheduleSummary(msgspec.Struct, omit_defaults=True):
+    """A schedule in words, and as it was declared."""
+
+    words: str
+    every_s: float | None = None
+    cron: str | None = None
+    tz: str | None = None
+
+
+class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A job with its latest ticks, the newest last. `ticks` counts them by outcome."""
+
+    name: str
+    schedule: ScheduleSummary
+    policy: JobPolicy
+    next: float | None
+    paused: bool
+    scheduled: bool
+    """False until a node of the app has run."""
+    running: list[TickSummary]
+    ticks: dict[str, int]
+    history: list[TickSummary]
+
+
+class Jobs(msgspec.Struct, frozen=True):
+    """The jobs at the time `now`."""
+
+    now: float
+    jobs: list[JobSummary]
+
+
+def find_job(runtime: Runtime, name: str) -> Job:
+    """Return the job called `name`, or raise `NotFound`."""
+    known = runtime.app.declared(Job)
+    if name in known:
+        return known[name]
+    near = most_similar(name, known)
+    hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
+    if near:
+        hint = f"did you mean {near}?"
+    elif known:
+        hint = f"there are: {', '.join(sorted(known))}"
+    raise NotFound(f"the app {runtime.app.name!r} schedules nothing called {name!r}", hint=hint)
+
+
+@query("jobs list")
+async def jobs(runtime: Runtime, name: str | None = None) -> Jobs:
+    """Return all jobs, or the one called `name`."""
+    chosen = runtime.app.declared(Job).values() if name is None else [find_job(runtime, name)]
+    states = await job_states(runtime.bindings[Coordination], chosen)
+    return Jobs(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
+
+
+def _summary(state: JobState) -> JobSummary:
+    declared = state.job.schedule
+    schedule = ScheduleSummary(in_words(declared))
+    if isinstance(declared, Every):
+        schedule.every_s = declared.seconds
+    elif isinstance(declared, Cron):
+        schedule.cron, schedule.tz = declared.expression, declared.zone
+    return JobSummary(
+        name=state.job.name,
+        schedule=schedule,
+        policy=state.job.policy,
+        next=None if state.paused else state.next_tick,
+        paused=state.paused,
+        scheduled=state.record is not None,
+        running=[_tick(state, run) for run in state.running],
+        ticks=state.counts,
+        history=[_tick(state, run) for run in state.history],
+    )
+
+
+def _tick(state: JobState, run: Run) -> TickSummary:
+    return TickSummary(
+        tick=run.tick,
+        outcome=run.status,
+        node=run.node or None,
+        node_gone=state.orphaned(run),
+        started=None if run.status in {RunStatus.MISSED, RunStatus.SKIPPED} else run.started,
+        took_s=round(run.ended - run.started, 6) if run.ended else None,
+        attempt=run.attempt,
+        tries=run.tries,
+        ticks=run.count,
+        error=run.error or None,
+    )
+
+
+@action(
+    "jobs pause",
+    title="Pause {name}?",
+    consequence="No node begins another tick until you resume it. Runs under way continue.",
+    done="{name} is paused.",
+)
+async def pause_job(runtime: Runtime, name: str) -> None:
+    """Begin no further tick of the job until it is resumed. Runs under way continue."""
+    await find_job(runtime, name).pause()
+
+
+@action(
+    "jobs resume",
+    title="Resume {name}?",
+    consequence="It continues with its next tick. Ticks that were due during the pause do not run.",
+    done="{name} continues with its next tick.",
+)
+async def resume_job(runtime: Runtime, name: str) -> None:
+    """Continue with the job's next tick. For ticks that were due meanwhile, see `coterie jobs backfill`."""
+    await find_job(runtime, name).resume()
+
+
+@action(
+    "jobs run",
+    title="Run {name} now?",
+    consequence="One node begins an extra run. The schedule stays as it is.",
+    done="A node is about to run {name}.",
+)
+async def run_job(runtime: Runtime, name: str) -> None:
+    """Have a node begin one extra run of the job now. The schedule stays as it is."""
+    await find_job(runtime, name).trigger()

@@ -1,0 +1,80 @@
+"""Locks and elections: who holds them, who waits, and how to take one away."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ...kernel import Runtime
+from ...state.coordination.inspection import Queue, deadlocks, force_release, scan_queues
+from .registry import action, query
+
+__all__ = ["Claim", "Holder", "LockSummary", "Locks", "locks", "release_lock"]
+
+
+class Holder(msgspec.Struct, frozen=True):
+    """A task, and the fencing token of its request for a lock."""
+
+    node: str
+    task: str
+    token: int
+
+    def __str__(self) -> str:
+        return f"{self.task or 'a task'} on {self.node or 'a node'}"
+
+
+class Claim(Holder, frozen=True):
+    """A request that holds a lock or waits for it."""
+
+    mode: str
+    age_s: float
+    waits_for: list[int]
+    """The tokens of the claims that are in its way: the first 20."""
+
+
+class LockSummary(msgspec.Struct, frozen=True):
+    """A `lock`, `election`, `rwlock` or `semaphore`. The holder of an election is its leader."""
+
+    kind: str
+    name: str
+    holders: list[Claim]
+    waiters: list[Claim]
+
+
+class Locks(msgspec.Struct, frozen=True):
+    """All that is held, and a sentence for each cycle of tasks that wait for each other."""
+
+    locks: list[LockSummary]
+    deadlocks: list[str]
+
+
+@query("locks list")
+async def locks(runtime: Runtime) -> Locks:
+    """Return all locks that are held."""
+    queues = await scan_queues(runtime.ports.store, runtime.app.name)
+    now = runtime.ports.clock.time()
+    return Locks([_summary(queue, now) for queue in queues], list(map(str, deadlocks(queues))))
+
+
+def _summary(queue: Queue, now: float) -> LockSummary:
+    summary, holders = LockSummary(queue.kind, queue.name, [], []), {each.id for each in queue.holders}
+    for each in queue.requests:
+        request, ahead = each.request, [other.version for other in queue.ahead(each)[:20]]
+        age_s = round(max(0.0, now - request.since), 3)
+        claim = Claim(request.node, request.task, each.version, request.mode.value, age_s, ahead)
+        (summary.holders if each.id in holders else summary.waiters).append(claim)
+    return summary
+
+
+@action(
+    "locks release --force",
+    title="Take the {kind} {name} from its holder?",
+    consequence="The holder finds out within a third of its lease, and may keep working until then. "
+    "What it writes with fence=lease is refused from now on; nothing else is.",
+    done="The {kind} {name} was released.",
+)
+async def release_lock(
+    runtime: Runtime, name: str, *, kind: str = "lock", token: int | None = None
+) -> list[Holder]:
+    """Take a lock from its holders, or remove only the claim with this `token`. Return who lost it."""
+    taken = await force_release(runtime.ports.store, runtime.app.name, kind, name, token)
+    return [Holder(each.request.node, each.request.task, each.version) for each in taken]

@@ -1,0 +1,97 @@
+"""The recent errors of all nodes, and their log levels."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Annotated
+
+import msgspec
+
+from ...errors import InvalidArgument, NotFound, Outcome, Unavailable
+from ...kernel import Runtime
+from ...kernel.logs import LevelChange, NodeErrors, NodeLevels
+from ...kernel.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
+from .cluster import ask_all, members_of
+from .registry import action, query
+
+__all__ = ["Errors", "Levels", "errors", "log_levels", "set_log_level"]
+
+
+class Errors(msgspec.Struct, frozen=True):
+    """The error groups of all nodes that answered, the most recent first."""
+
+    groups: list[ErrorGroup]
+    dropped: int
+    """How many groups had to make room for newer ones."""
+    silent: list[str]
+
+
+class Levels(msgspec.Struct, frozen=True):
+    """The log levels of all nodes that answered."""
+
+    nodes: list[NodeLevels]
+    silent: list[str]
+
+
+@query("errors")
+async def errors(runtime: Runtime, *, since_s: Annotated[float, msgspec.Meta(gt=0)] = 3600.0) -> Errors:
+    """Return the groups that occurred in the last `since_s` seconds. Each counts from its `first` on."""
+    answers = await ask_all(runtime, "errors", NodeErrors, body=since_s)
+    found = (group for answer in answers.answered.values() for group in answer.groups)
+    by_id = defaultdict[str, list[ErrorGroup]](list)
+    for group in sorted(found, key=lambda each: -each.last):
+        by_id[group.id].append(group)
+    groups = list(map(_merged, by_id.values()))
+    dropped = sum(answer.dropped for answer in answers.answered.values()) + len(groups[MAX_GROUPS:])
+    return Errors(groups[:MAX_GROUPS], dropped, answers.silent)
+
+
+def _merged(parts: list[ErrorGroup]) -> ErrorGroup:
+    nodes = sum((Counter(each.nodes) for each in parts), Counter[str]())
+    return msgspec.structs.replace(
+        parts[0],
+        count=nodes.total(),
+        nodes=dict(sorted(nodes.items())),
+        first=min(each.first for each in parts),
+        traces=tuple(dict.fromkeys(id_ for each in parts for id_ in each.traces))[:MAX_EXAMPLES],
+        requests=tuple(dict.fromkeys(id_ for each in parts for id_ in each.requests)),
+    )
+
+
+@query("log-level")
+async def log_levels(runtime: Runtime) -> Levels:
+    """Return what each node logs now."""
+    answers = await ask_all(runtime, "log_levels", NodeLevels)
+    return Levels(list(answers.answered.values()), answers.silent)
+
+
+@action(
+    "log-level",
+    title="Set the log level to {levels}?",
+    consequence="The configured level returns after {for_s:g} s, or when a node restarts.",
+    done="The log level is {levels}.",
+    for_s="--for",
+)
+async def set_log_level(
+    runtime: Runtime,
+    levels: Annotated[str, msgspec.Meta(max_length=1000)],
+    *,
+    for_s: Annotated[float, msgspec.Meta(ge=1, le=86400)] = 900.0,
+    node: str = "",
+) -> Levels:
+    """Change the levels of all nodes, or of one, for `for_s` seconds. The levels `reset` end a change.
+
+    Raises `Unavailable` if a node does not confirm it; the others have changed then.
+    """
+    change = LevelChange("" if levels == "reset" else levels, for_s)
+    if "coterie.audit" in parse_levels(change.levels):
+        raise InvalidArgument("the level of coterie.audit cannot change while a node runs")
+    members = members_of(runtime)
+    if not (chosen := [each for each in members if node in {"", each.name}]):
+        names = ", ".join(each.name for each in members) or "none"
+        raise NotFound(f"no node{f' called {node!r}' if node else ''} is running", hint=f"running: {names}")
+    answers = await ask_all(runtime, "set_log_levels", NodeLevels, body=change, members=chosen)
+    if answers.silent:
+        message = f"{', '.join(answers.silent)} did not confirm the level; {len(answers.answered)} nodes did"
+        raise Unavailable(message, outcome=Outcome.UNKNOWN)
+    return Levels(list(answers.answered.values()), [])

@@ -1,0 +1,171 @@
+"""Maps: list them, page through their entries, and change one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from ...errors import InvalidArgument
+from ...kernel import Runtime
+from ...ports.codec import codec_for, type_name
+from ...state.merged.maps import MergedMap
+from ...state.strong import StrongMap
+from ...state.strong.counters import StrongCounter
+from .cluster import ask_all
+from .registry import action, find, query
+from .values import Limit, for_tenant, json_of, shown
+
+__all__ = [
+    "Entries",
+    "MapEntry",
+    "MapSummary",
+    "delete_entry",
+    "find_any_map",
+    "find_map",
+    "maps",
+    "put_entry",
+    "scan_map",
+]
+
+
+class MapSummary(msgspec.Struct, frozen=True):
+    """A map that the app declares."""
+
+    name: str
+    type: str
+    encrypted: bool
+    per_tenant: bool
+    consistency: str
+    replicas: int
+    """As declared: 0 for a strong map, and for one that is on every node."""
+
+
+class MapEntry(msgspec.Struct, frozen=True):
+    """An entry. Its `value` is JSON, or None if it is withheld: see `values.shown`."""
+
+    key: str
+    value: str | None
+    version: int
+
+
+class Entries(msgspec.Struct, frozen=True):
+    """One page of a map, in the order of the keys."""
+
+    entries: list[MapEntry]
+    more: bool
+
+
+def find_any_map(runtime: Runtime, name: str) -> StrongMap[Any] | MergedMap[Any]:
+    """Return the map called `name`, or raise `InvalidArgument`."""
+    return find("map", name, _declared(runtime))
+
+
+def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
+    """Return the strong map called `name`, or raise `InvalidArgument`."""
+    if isinstance(found := find_any_map(runtime, name), MergedMap):
+        raise InvalidArgument(
+            f"this needs a strong map, but {name} is {found.consistency}",
+            hint="only strong maps have versions, expiry and indexes",
+        )
+    return found
+
+
+def _declared(runtime: Runtime) -> dict[str, StrongMap[Any] | MergedMap[Any]]:
+    return {**runtime.app.declared(StrongMap), **runtime.app.declared(MergedMap)}
+
+
+@query("map list")
+async def maps(runtime: Runtime) -> list[MapSummary]:
+    """Return the maps that the app declares."""
+    return [
+        MapSummary(
+            name,
+            type_name(each.type),
+            each.encrypt is not None,
+            each.per_tenant,
+            *((each.consistency, each.replicas) if isinstance(each, MergedMap) else ("strong", 0)),
+        )
+        for name, each in sorted(_declared(runtime).items())
+    ]
+
+
+@query("map scan", data=True)
+async def scan_map(
+    runtime: Runtime,
+    name: str,
+    *,
+    prefix: str = "",
+    after: str = "",
+    limit: Limit = 100,
+    tenant: str | None = None,
+) -> Entries:
+    """Return the entries whose keys start with `prefix` and come after the key `after`."""
+    found, entries = find_map(runtime, name), list[MapEntry]()
+    with for_tenant(tenant):
+        binding, _ = found.locate_prefix(prefix)
+        last, more = after and binding.prefix + after, True
+        while more and len(entries) <= limit:  # A page may be cut short, or hold entries of erased tenants.
+            page = await binding.store.scan(binding.prefix + prefix, after=last, limit=limit + 1)
+            for entry, value in found.readable(await found.all_unexpired(page.entries)):
+                text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
+                entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
+            if more := page.more:
+                last = page.entries[-1].key
+    return Entries(entries[:limit], len(entries) > limit)
+
+
+@action(
+    "map put",
+    title="Change {name}[{key!r}]?",
+    consequence="All nodes see the new value at once. The old value is not kept.",
+    done="Saved as version {result}.",
+    ttl_s="--ttl",
+)
+async def put_entry(
+    runtime: Runtime,
+    name: str,
+    key: str,
+    value: str,
+    *,
+    expect: int | None = None,
+    ttl_s: float | None = None,
+    tenant: str | None = None,
+) -> int:
+    """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
+    if name in runtime.app.declared(StrongCounter):
+        raise InvalidArgument(
+            f"{name} is a counter, so it cannot be set", hint="`coterie map delete` resets it"
+        )
+    found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
+    try:
+        new = codec_for(found.type).decode_json(value)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{name}: {error.message}") from error
+    with for_tenant(tenant):
+        if isinstance(found, MergedMap):
+            await found.put(key, new)
+            return 0
+        version = await found.put(key, new, expect=expect, ttl_s=ttl_s)
+        await _tell_actors(runtime, name, key)
+    return version
+
+
+@action("map delete", title="Delete {name}[{key!r}]?", consequence="This cannot be undone.", done="Deleted.")
+async def delete_entry(
+    runtime: Runtime, name: str, key: str, *, expect: int | None = None, tenant: str | None = None
+) -> None:
+    """Delete an entry if it exists. With `expect`, raise `Conflict` at any other version."""
+    with for_tenant(tenant):
+        found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)
+        if not isinstance(found, StrongMap) and expect is None:
+            await found.delete(key)
+            return
+        await find_map(runtime, name).delete(key, expect=expect)
+        await _tell_actors(runtime, name, key)
+
+
+async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:
+    """If the entry is the state of an active actor, let it read the entry again."""
+    if "actors" in runtime.app.features:
+        await ask_all(runtime, "actor_edited", object, body=find_map(runtime, name).locate(key)[1])

@@ -1,0 +1,267 @@
+"""Services: their methods, calling one, the policies of calls, and the state of circuit breakers."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import (
+    AsyncGenerator,
+    Iterator,
+)
+from contextlib import aclosing
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...calls.resilience import Policy
+from ...calls.services import (
+    Admission,
+    Admissions,
+    MethodAdmission,
+    MethodSpec,
+    Policies,
+    ServiceBlock,
+    ServiceDeclarations,
+    Sourced,
+    make_client,
+)
+from ...errors import InvalidArgument, most_similar
+from ...kernel import NodeConfig, Runtime
+from ...ports.codec import type_name
+from .cluster import ask_all, members_of
+from .registry import action, query
+from .values import for_tenant, schema_of
+
+__all__ = [
+    "Applied",
+    "Breakers",
+    "Method",
+    "MethodPolicy",
+    "PolicyValue",
+    "Reply",
+    "TrippedBreaker",
+    "breakers",
+    "call",
+    "find_method",
+    "methods",
+    "methods_of",
+    "policies",
+    "policies_of",
+    "policy_text",
+    "replies",
+    "signature_of",
+]
+
+
+_STREAM_S, _STREAM_ITEMS = 3.0, 20
+
+
+class Method(msgspec.Struct, frozen=True):
+    """A method such as `Shop.buy`, with the JSON Schema of its arguments."""
+
+    method: str
+    signature: str
+    doc: str
+    streaming: bool
+    idempotent: bool
+    schema: dict[str, Any]
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """The result of a call as JSON, or the first items of a stream."""
+
+    values: list[str]
+    took_s: float
+
+
+def methods_of(app: ServiceDeclarations) -> dict[str, MethodSpec]:
+    """Return what can be called, by its full name."""
+    specs = {**app.clients, **app.services}
+    return {method.target: method for spec in specs.values() for method in spec.methods.values()}
+
+
+def find_method(app: ServiceDeclarations, name: str) -> MethodSpec:
+    """Return the method called `name`; raise `InvalidArgument` that names the closest ones."""
+    known = methods_of(app)
+    if name not in known:
+        # A service is easily left out; then the method's own name decides.
+        same = [target for target in known if target.partition(".")[2] == name]
+        near = same[0] if same else most_similar(name, known)
+        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(known)) or 'none'}"
+        raise InvalidArgument(f"the app {app.name!r} has no method {name!r}", hint=hint)
+    return known[name]
+
+
+def signature_of(spec: MethodSpec) -> str:
+    """Return the parameters and the result of a method, as Python writes them."""
+    parts = []
+    for parameter in spec.parameters:
+        default = "" if parameter.default is inspect.Parameter.empty else f" = {parameter.default!r}"
+        parts.append(f"{parameter.name}: {type_name(parameter.type)}{default}")
+    stream = "stream of " if spec.streaming else ""
+    return f"({', '.join(parts)}) -> {stream}{type_name(spec.returns)}"
+
+
+@query("call")
+async def methods(runtime: Runtime) -> list[Method]:
+    """Return what can be called."""
+    return [
+        Method(
+            name,
+            signature_of(spec),
+            spec.doc,
+            spec.streaming,
+            spec.idempotent,
+            schema_of(spec.arguments_json.type),
+        )
+        for name, spec in sorted(methods_of(runtime.block(ServiceBlock).app).items())
+    ]
+
+
+async def replies(
+    app: ServiceDeclarations, method: MethodSpec, arguments: Any
+) -> AsyncGenerator[bytes, None]:
+    """Call a method with what its `decode_named` returned. Yield the result, or each item, as JSON."""
+    client = make_client({**app.clients, **app.services}[method.service])
+    values = {each.name: getattr(arguments, each.name) for each in method.parameters}
+    called = getattr(client, method.name)(**values)
+    if method.streaming:
+        async with aclosing(called):
+            async for item in called:
+                yield method.result.encode_json(item)
+    else:
+        yield method.result.encode_json(await called)
+
+
+@action(
+    "call",
+    title="Call {method}?",
+    consequence="This is a real call with real effects. It runs as the app itself, so no rule restricts it.",
+    done="{method} answered.",
+)
+async def call(runtime: Runtime, method: str, arguments: str = "{}", *, tenant: str | None = None) -> Reply:
+    """Call a method with a JSON object of arguments. A stream is followed for 3 seconds, or 20 items."""
+    app, clock = runtime.block(ServiceBlock).app, runtime.ports.clock
+    spec, began, values = find_method(app, method), clock.monotonic(), []
+    with for_tenant(tenant):
+        limit = asyncio.timeout(_STREAM_S if spec.streaming else None)
+        try:
+            async with limit, aclosing(replies(app, spec, spec.decode_named(arguments))) as items:
+                async for item in items:
+                    values.append(item.decode())
+                    if len(values) == _STREAM_ITEMS:
+                        break
+        except TimeoutError:
+            if not limit.expired():
+                raise
+    return Reply(values, clock.monotonic() - began)
+
+
+class Applied(NamedTuple):
+    """A method, and the policy under which it is called."""
+
+    policy: Sourced[Policy]
+    method: MethodSpec
+    at_a_node: Sourced[Admission]
+    """How much a node takes on of the whole service."""
+    of_method: Sourced[MethodAdmission]
+
+    def values(self) -> Iterator[tuple[str, Any, str]]:
+        """Return name, value and source of each part, first of the policy, then of what a node takes on."""
+        yield from self.policy.fields()
+        for prefix, admission in (("service.", self.at_a_node), ("method.", self.of_method)):
+            for name, value, source in admission.fields():
+                if admission.value.limit is not None or not name.startswith("queue."):
+                    yield prefix + name, value, source
+
+
+def policies_of(
+    app: ServiceDeclarations, config: NodeConfig, method: str | None = None
+) -> dict[str, Applied]:
+    """Return the policies of all methods, or of one service or method. Tuned clients have their own."""
+    specs = {**app.clients, **app.services}
+    declared = Policies(app=app.policy, overrides=config.policy)
+    declared.check(specs)
+    admissions = Admissions(app=app.admission, overrides=config.admission)
+    admissions.check(specs)
+    clients = [(client.service, client.policy) for client in app.tuned if client.policy is not None]
+    found = {
+        each.target + called: Applied(
+            declared.of(spec, each, client),
+            each,
+            admissions.of_service(spec),
+            admissions.of_method(spec, each),
+        )
+        for spec, client, called in (
+            *((spec, None, "") for spec in specs.values()),
+            *((*client, f" (client {number})") for number, client in enumerate(clients, 1)),
+        )
+        for each in spec.methods.values()
+        if method in {None, spec.name, each.target}
+    }
+    if method is not None and not found:
+        names = [*specs, *(each.target for spec in specs.values() for each in spec.methods.values())]
+        near = most_similar(method, names)
+        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(names)) or 'none'}"
+        raise InvalidArgument(f"the app {app.name!r} has no service or method {method!r}", hint=hint)
+    return found
+
+
+def policy_text(value: Any) -> str:
+    """Return a value of a policy as people read it."""
+    return "off" if value is None or value == () else f"{value:g}" if isinstance(value, float) else str(value)
+
+
+class PolicyValue(msgspec.Struct, frozen=True):
+    """One value of a policy, and where it was set."""
+
+    name: str
+    value: str
+    source: str
+
+
+class MethodPolicy(msgspec.Struct, frozen=True):
+    """The policy under which a method is called."""
+
+    method: str
+    idempotent: bool
+    values: list[PolicyValue]
+
+
+@query("policies")
+async def policies(runtime: Runtime) -> list[MethodPolicy]:
+    """Return the policy of each method, as this process is configured."""
+    found = []
+    for method, each in policies_of(runtime.block(ServiceBlock).app, runtime.config).items():
+        values = [PolicyValue(name, policy_text(value), source) for name, value, source in each.values()]
+        found.append(MethodPolicy(method, each.method.idempotent, values))
+    return found
+
+
+class TrippedBreaker(msgspec.Struct, frozen=True):
+    """A circuit breaker that keeps `node` from calling `method` on `peer`, or lets only trials through."""
+
+    node: str
+    method: str
+    peer: str
+    state: str
+
+
+class Breakers(msgspec.Struct, frozen=True):
+    """The breakers that are not closed, and the nodes that did not answer."""
+
+    breakers: list[TrippedBreaker]
+    silent: list[str]
+
+
+@query("breakers")
+async def breakers(runtime: Runtime) -> Breakers:
+    """Return the circuit breakers of all nodes that are not closed."""
+    answers = await ask_all(runtime, "breakers", list[tuple[str, str, str]])
+    names = {each.address: each.name for each in members_of(runtime)}
+    found = [
+        TrippedBreaker(member.name, method, names.get(address, address), state)
+        for member, tripped in answers.answered.items()
+        for method, address, state in tripped
+    ]
+    return Breakers(found, answers.silent)

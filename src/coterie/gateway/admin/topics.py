@@ -1,0 +1,177 @@
+"""Topics: the lag of their consumer groups, and their dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64encode
+from collections.abc import (
+    AsyncIterator,
+    Collection,
+)
+from contextlib import aclosing
+from typing import Annotated, Any
+
+import msgspec
+
+from ...errors import InvalidArgument, NotFound, Unavailable
+from ...events import Topic
+from ...events.dead_letters import DeadLetter, DeadLetters
+from ...events.external import ExternalLog
+from ...events.facts import TopicFacts, facts_of, with_rates
+from ...kernel import Runtime
+from .registry import action, find, query
+from .values import Limit, json_of, shown
+
+__all__ = [
+    "MAX_COUNTED",
+    "Letter",
+    "Letters",
+    "TopicSummary",
+    "dead_letters",
+    "drop_dead_letters",
+    "replay_dead_letters",
+    "topics",
+]
+
+
+MAX_COUNTED = 10_000
+"""Dead letters have to be read to be counted, so the count stops here."""
+
+
+class TopicSummary(TopicFacts, frozen=True, kw_only=True):
+    """The facts of a topic, and how many open dead letters it has."""
+
+    dead_letters: int
+
+
+class Letter(msgspec.Struct, frozen=True):
+    """An event that a group gave up at `time`, in seconds since 1970. `trace` is the last traceback."""
+
+    id: str
+    group: str
+    time: float
+    attempts: int
+    error: str
+    trace: str
+    key: str
+    value: str | None
+    """JSON, or None if it is withheld (see `values.shown`) or cannot be decoded."""
+    value_base64: str | None
+    """The bytes of an event that cannot be decoded."""
+
+
+class Letters(msgspec.Struct, frozen=True):
+    """Open dead letters, the oldest of each partition first."""
+
+    dead_letters: list[Letter]
+    more: bool
+
+
+def _find(runtime: Runtime, name: str) -> Topic[Any]:
+    return find("topic", name, runtime.app.declared(Topic))
+
+
+@query("topics list")
+async def topics(
+    runtime: Runtime, name: str = "", *, interval: Annotated[float, msgspec.Meta(ge=0, le=5)] = 0
+) -> list[TopicSummary]:
+    """Return all topics, or the one called `name`. With `interval`, measure rates for that many seconds."""
+    chosen = [_find(runtime, name)] if name else runtime.app.declared(Topic).values()
+    return await asyncio.gather(*(_measure(runtime, topic, interval) for topic in chosen))
+
+
+async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> TopicSummary:
+    dead, clock = 0, runtime.ports.clock
+    async with aclosing(DeadLetters(runtime, topic).open()) as letters:
+        while dead < MAX_COUNTED and await anext(letters, None) is not None:
+            dead += 1
+    facts, began = await facts_of(runtime, topic), clock.monotonic()
+    if interval_s:
+        await asyncio.sleep(interval_s)
+        later = await facts_of(runtime, topic)
+        facts = await with_rates(topic.binding(), facts, later, clock.monotonic() - began)
+    return TopicSummary(**msgspec.structs.asdict(facts), dead_letters=dead)
+
+
+async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield the open letters that a command names. An unknown id is an error before the first."""
+    named = []
+    async for letter in letters.open():
+        if group in {"", letter.group}:
+            if not ids:
+                yield letter
+            elif letter.id in ids:
+                named.append(letter)
+    if missing := set(ids) - {letter.id for letter in named}:
+        hint = "`coterie topics dead-letters show` lists the open ones"
+        raise NotFound(f"there is no open dead letter {min(missing)!r}", hint=hint)
+    for letter in named:
+        yield letter
+
+
+@query("topics dead-letters show", data=True)
+async def dead_letters(
+    runtime: Runtime, name: str, ids: tuple[str, ...] = (), *, group: str = "", limit: Limit = 100
+) -> Letters:
+    """Return the open dead letters of a topic, or those with these `ids`."""
+    topic, found = _find(runtime, name), list[Letter]()
+    async for letter in _chosen(DeadLetters(runtime, topic), ids, group):
+        if len(found) == limit:
+            return Letters(found, more=True)
+        record, encrypted = letter.stored.record, topic.encrypt is not None
+        headers, value, raw = dict(record.headers), None, None
+        try:
+            value = shown(runtime, json_of(topic.codec, await topic.decoded(record)), encrypted=encrypted)
+        except (InvalidArgument, Unavailable):
+            raw = shown(runtime, b64encode(record.value).decode(), encrypted=encrypted)
+        failure = int(headers["attempts"]), headers["error"], headers["trace"]
+        found.append(Letter(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw))
+    return Letters(found, more=False)
+
+
+@action(
+    "topics dead-letters replay",
+    title="Replay dead letters of {name}: {ids}?",
+    consequence="Only the group that gave an event up gets it again, after the events that are waiting. "
+    "Unless the cause is fixed, it becomes a dead letter again.",
+    done="Dead letters replayed: {result}.",
+)
+async def replay_dead_letters(
+    runtime: Runtime,
+    name: str,
+    ids: tuple[str, ...] = (),
+    *,
+    group: str = "",
+    all_: bool = False,
+    external: bool = False,
+) -> int:
+    """Deliver dead letters again, and return how many."""
+    if isinstance(_find(runtime, name).binding().log, ExternalLog) and not external:
+        raise InvalidArgument(
+            f"a replay writes to the external topic {name!r}, so other programs get the events again",
+            hint="add --external if that is fine, or subscribe a handler to its dead_letters",
+        )
+    letters = await _to_resolve(runtime, name, ids, all_=all_)
+    return sum([await letters.replay(each) async for each in _chosen(letters, ids, group)])
+
+
+@action(
+    "topics dead-letters drop",
+    title="Drop dead letters of {name}: {ids}?",
+    consequence="The group will never handle these events. Their data is kept until its retention ends.",
+    done="Dead letters dropped: {result}.",
+)
+async def drop_dead_letters(
+    runtime: Runtime, name: str, ids: tuple[str, ...] = (), *, group: str = "", all_: bool = False
+) -> int:
+    """Close dead letters without handling them, and return how many."""
+    letters = await _to_resolve(runtime, name, ids, all_=all_)
+    return sum([await letters.drop(each) async for each in _chosen(letters, ids, group)])
+
+
+async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:
+    if bool(ids) == all_:
+        raise InvalidArgument("say which dead letters you mean", hint="give either their ids or --all")
+    letters = DeadLetters(runtime, _find(runtime, name))
+    await letters.prune()
+    return letters

@@ -1,0 +1,48 @@
+"""The app's own values in queries and actions. They travel as JSON text, so no browser rounds a number."""
+
+from __future__ import annotations
+
+import json
+from contextlib import AbstractContextManager, nullcontext
+from typing import Annotated, Any
+
+import msgspec
+
+from ...kernel import Runtime
+from ...kernel.tenancy import as_tenant
+from ...ports.codec import UNENCODABLE, Codec
+from ...ports.codec.schemas import Schemas
+
+__all__ = ["Limit", "for_tenant", "json_of", "schema_of", "shown"]
+
+
+Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
+"""How many rows the console may ask for."""
+_MAX_SHOWN = 16 * 1024
+
+
+def json_of(codec: Codec[Any], value: object) -> str:
+    """Return a value as JSON, or its `repr` as a JSON string if JSON cannot express it."""
+    try:
+        return codec.encode_json(value).decode()
+    except UNENCODABLE:
+        return json.dumps(repr(value))
+
+
+def shown(runtime: Runtime, text: str, *, encrypted: bool) -> str | None:
+    """Return `text`, or None if a node must not hand it out: it is stored encrypted, or exceeds 16 KiB.
+
+    A command decrypts with its operator's own keys, so it shows everything.
+    """
+    return None if runtime.node and (encrypted or len(text) > _MAX_SHOWN) else text
+
+
+def for_tenant(tenant: str | None) -> AbstractContextManager[None]:
+    """Act on the data of `tenant` within the `with`, if one is given."""
+    return as_tenant(tenant) if tenant else nullcontext()
+
+
+def schema_of(tp: Any) -> dict[str, Any]:
+    """Return the JSON Schema of a type. Each `$ref` points into its own `components`."""
+    schemas = Schemas([tp])
+    return schemas.of(tp) | {"components": {"schemas": schemas.components}}

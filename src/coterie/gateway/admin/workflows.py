@@ -1,0 +1,269 @@
+"""The runs of workflows: how many there are, what each waits for, and what a person can do about it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from ...calls.services import ServiceBlock
+from ...errors import NotFound
+from ...kernel import Runtime
+from ...kernel.telemetry.logs import redact
+from ...work.workflows import Head, Runs, Signal, Status, Workflow
+from ...work.workflows.history import (
+    Filter,
+    count_runs,
+    find_runs,
+    last_step_at,
+    queries_of,
+    read_run,
+)
+from ...work.workflows.replay import Replayed, replay
+from .registry import query
+from .text import moment, span
+from .timeline import Step, steps_of
+from .values import Limit, shown
+
+__all__ = [
+    "Choice",
+    "RunCounts",
+    "RunDetail",
+    "RunList",
+    "RunSummary",
+    "RunValues",
+    "list_runs",
+    "notes_of",
+    "run_counts",
+    "run_values",
+    "runs_of",
+    "show_run",
+]
+
+_SLOW_S = 60.0
+"""A step that takes longer is worth a note."""
+_AT_ONCE = 50
+_MAX_COUNTED = 1000
+
+
+class RunCounts(msgspec.Struct, frozen=True):
+    """How many runs have each status, up to `limit`, and the workflows and signals that the app declares."""
+
+    counts: dict[Status, int]
+    limit: int
+    workflows: list[str]
+    signals: list[str]
+
+
+class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A run such as `checkout/order-7`. Times are in seconds since 1970."""
+
+    run: str
+    workflow: str
+    version: int
+    status: Status
+    node: str | None
+    started: float
+    due: float | None
+    ended: float | None
+    turn: int
+    attributes: dict[str, str]
+    queue: str | None
+    signals: tuple[str, ...]
+    note: str | None
+    """What it waits for, or why it has ended."""
+
+
+class RunList(msgspec.Struct, frozen=True):
+    """The first runs that match a filter."""
+
+    runs: list[RunSummary]
+    more: bool
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """What a person can do to a run: `resume`, `cancel`, `terminate`, `retry` or `signal`."""
+
+    action: str
+    effect: str
+    signal: str = ""
+
+
+class RunDetail(RunSummary, frozen=True, kw_only=True):
+    """A run with its steps."""
+
+    story: str
+    """Where it stands: a sentence that continues the name of the run."""
+    choices: list[Choice]
+    problem: str | None
+    """Why this version of the program cannot continue it."""
+    would_undo: list[str]
+    steps: list[Step]
+
+
+class RunValues(msgspec.Struct, frozen=True):
+    """The values of a run as JSON, or None if they are withheld: see `values.shown`."""
+
+    arguments: str | None
+    result: str | None
+    queries: str | None
+
+
+def runs_of(runtime: Runtime) -> Runs:
+    """Return the runs of the app, or raise `NotFound` if it has no workflows."""
+    if not runtime.app.declared(Workflow):
+        raise NotFound(
+            f"the app {runtime.app.name!r} declares no workflows", hint="@app.workflow declares one"
+        )
+    runs: Runs = runtime.bindings[Runs]
+    return runs
+
+
+@query("workflows list")
+async def run_counts(runtime: Runtime) -> RunCounts:
+    """Count the runs by status. The work does not grow beyond that for 1,000 runs of each."""
+    names = sorted({each.base for each in runtime.app.declared(Workflow).values()})
+    counts = {
+        each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) if names else 0 for each in Status
+    }
+    return RunCounts(counts, _MAX_COUNTED, names, sorted(runtime.app.declared(Signal)))
+
+
+@query("workflows list")
+async def list_runs(
+    runtime: Runtime,
+    *,
+    statuses: tuple[Status, ...] = (),
+    workflow: str = "",
+    attributes: dict[str, str] | None = None,
+    search: str = "",
+    limit: Limit = 100,
+) -> RunList:
+    """Return the runs that match. Without `statuses`, those that have not ended, parked ones first."""
+    if not runtime.app.declared(Workflow):
+        return RunList([], more=False)
+    runs, statuses = runs_of(runtime), statuses or Filter().statuses
+    wanted = Filter(statuses=statuses, workflow=workflow, attributes=attributes or {}, search=search)
+    heads = await find_runs(runs, wanted, limit=limit + 1)
+    notes = await notes_of(runs, heads[:limit])
+    return RunList([_summary(head, notes[head.path]) for head in heads[:limit]], len(heads) > limit)
+
+
+@query("workflows show")
+async def show_run(runtime: Runtime, run: str) -> RunDetail:
+    """Return a run with its steps. To find the next ones, this replays its body, but executes no step."""
+    runs, app = runs_of(runtime), runtime.block(ServiceBlock).app
+    head, records = await read_run(runs, run)
+    now = runs.clock.time()
+    replayed = await replay(app.declared(Workflow), app.errors, head, records, runs.payloads(run), now=now)
+    note = (await notes_of(runs, [head]))[head.path]
+    story, choices = _story(head, note, replayed, now)
+    return RunDetail(
+        **msgspec.structs.asdict(_summary(head, note)),
+        story=story,
+        choices=choices,
+        problem=redact(replayed.problem) or None,
+        would_undo=list(replayed.undo),
+        steps=steps_of(head, records, replayed, now),
+    )
+
+
+@query("workflows show", data=True)
+async def run_values(runtime: Runtime, run: str) -> RunValues:
+    """Return the arguments of a run, its result, and its answers to queries."""
+    runs, base = runs_of(runtime), run.partition("/")[0]
+    head, _ = await read_run(runs, run)
+    queries = {name: _plain(value) for name, value in (await queries_of(runs, run)).items()}
+    values = _plain(head.arguments), _plain(head.result) if head.status is Status.DONE else None, queries
+    declared = runtime.app.declared(Workflow).values()
+    encrypted = any(each.base == base and each.encrypt is not None for each in declared)
+    return RunValues(
+        *(shown(runtime, msgspec.json.encode(each).decode(), encrypted=encrypted) for each in values)
+    )
+
+
+def _summary(head: Head, note: str) -> RunSummary:
+    return RunSummary(
+        run=head.path,
+        workflow=head.workflow.partition("@")[0],
+        version=head.version,
+        status=head.status,
+        node=head.node or None,
+        started=head.created,
+        due=head.due if head.status is Status.DUE else None,
+        ended=head.ended or None,
+        turn=head.turn,
+        attributes=dict(head.attributes),
+        queue=head.queue or None,
+        signals=head.signals,
+        note=note or None,
+    )
+
+
+async def notes_of(runs: Runs, heads: list[Head]) -> dict[str, str]:
+    """Return for each run what keeps it, or why it has ended."""
+    notes = {head.path: _note(runs, head) for head in heads}
+    now = runs.clock.time()
+    slow = [head for head in heads if head.status is Status.RUNNING and now - head.began > _SLOW_S]
+    for first in range(0, len(slow), _AT_ONCE):
+        part = slow[first : first + _AT_ONCE]
+        ended = await asyncio.gather(*(last_step_at(runs, head) for head in part))
+        for head, at in zip(part, ended, strict=True):
+            if now - at > _SLOW_S and not notes[head.path]:
+                notes[head.path] = f"no step has ended for {span(now - at)}"
+    return notes
+
+
+def _note(runs: Runs, head: Head) -> str:
+    if head.error:
+        return redact(head.error)
+    if not head.has_ended and runs.nodes and all(head.workflow not in node.workflows for node in runs.nodes):
+        return f"waits for a node with {head.title}: deploy that version, or terminate the run"
+    if head.queued and head.queue not in runs.queues:
+        return f"waits in the queue {head.queue!r}, which is not declared: declare it, or cancel the run"
+    if head.cause is not None:
+        told = redact(f"{head.cause.code}: {head.cause.message}")
+        return told if head.has_ended else f"is being undone: {told}"
+    if head.has_ended:
+        return ""
+    if head.status is Status.RUNNING:
+        is_gone = all(node.id != head.owner for node in runs.nodes)
+        return f"its node {head.node} is gone: another will take over" if is_gone else ""
+    if head.queued:
+        return f"waits for a place in the queue {head.queue!r}"
+    if head.signals:
+        return f"waits for the signal {' or '.join(map(repr, head.signals))}"
+    return ""
+
+
+def _story(head: Head, note: str, replayed: Replayed, now: float) -> tuple[str, list[Choice]]:
+    """Return where a run is, and what a person may do."""
+    following = ", ".join(name for _, name in replayed.open)
+    undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
+    if head.status is Status.PARKED:
+        forward = f"undo {replayed.undo[0]}" if head.cause and replayed.undo else following
+        resume = Choice("resume", f"fix the cause, then resume it{forward and f' with {forward}'}")
+        give_up = Choice("terminate", "give up, and undo nothing more")
+        other = give_up if head.cause or head.pivot else Choice("cancel", undoes)
+        return f"is parked, and waits for you: {note}", [resume, other]
+    if head.status is Status.DONE:
+        return f"succeeded after {span(head.ended - head.created)}.", []
+    if head.error:
+        return note, []
+    if head.has_ended:
+        ended = "has failed" if head.status is Status.FAILED else "was cancelled"
+        return f"{ended}, and its steps were undone: {note}", [Choice("retry", "start it again")]
+    if head.cause is not None:
+        return note, []
+    signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
+    answers = [Choice("signal", f"give it the signal {name!r}, in JSON", name) for name in signals]
+    if head.status is Status.RUNNING:
+        return note or f"is running on {head.node}: {following}", answers
+    if head.signals or head.ready:
+        return note or "waits for a node.", answers
+    return note or f"sleeps until {moment(head.due)}, for another {span(head.due - now)}.", []
+
+
+def _plain(encoded: bytes) -> Any:
+    return msgspec.to_builtins(msgspec.msgpack.decode(encoded), str_keys=True)

@@ -1,0 +1,63 @@
+"""What every block of a node stands on: declarations, operations, and the runtime that joins the blocks."""
+
+from .block import Block, Requirement
+from .channels import Channels
+from .contention import Attempts
+from .control import Control, ask, ask_at
+from .declarations import Declarations, Startable, checked_function, checked_name
+from .events import Listener, PolicyEvent, PolicyEventKind
+from .execution import (
+    Execution,
+    GlobalTransactions,
+    Journal,
+    Owner,
+    Record,
+    SelfRecording,
+    Step,
+    current_step,
+    read_record,
+)
+from .leases import StoreLease
+from .operations import KINDS, Kind, Observer, Operation, Operations
+from .reading import follow, read_all
+from .retention import Retention
+from .runtime import Ports, Runtime
+from .settings.config import NodeConfig
+
+__all__ = [
+    "KINDS",
+    "Attempts",
+    "Block",
+    "Channels",
+    "Control",
+    "Declarations",
+    "Execution",
+    "GlobalTransactions",
+    "Journal",
+    "Kind",
+    "Listener",
+    "NodeConfig",
+    "Observer",
+    "Operation",
+    "Operations",
+    "Owner",
+    "PolicyEvent",
+    "PolicyEventKind",
+    "Ports",
+    "Record",
+    "Requirement",
+    "Retention",
+    "Runtime",
+    "SelfRecording",
+    "Startable",
+    "Step",
+    "StoreLease",
+    "ask",
+    "ask_at",
+    "checked_function",
+    "checked_name",
+    "current_step",
+    "follow",
+    "read_all",
+    "read_record",
+]

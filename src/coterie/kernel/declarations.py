@@ -1,0 +1,204 @@
+"""What a program declares, by kind and by name. Pure data: a declaration knows no node."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+
+from ..errors import InvalidConfiguration
+
+if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
+    from pathlib import Path
+
+    from ..ports.codec import EncryptionKeys
+    from .operations import Observer
+    from .rules import Action, Grant, Role, Rule, Who
+    from .secrets import Secret
+    from .sessions.session import Session
+    from .tenancy import Quota
+
+__all__ = ["Declarations", "Startable", "checked_function", "checked_name"]
+
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
+
+
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+class _Started(Protocol):
+    async def result(self) -> object: ...
+
+
+@runtime_checkable
+class Startable(Protocol):
+    """What a schedule starts once for each tick, and what then continues by itself: a workflow."""
+
+    def on_schedule(self, name: str) -> Callable[[float], Awaitable[_Started]]:
+        """Return what starts the run of the schedule `name` for a tick, unless there is one.
+
+        A tick is a time in seconds since 1970. Raises `InvalidConfiguration` if this takes other arguments.
+        """
+        ...
+
+
+D = TypeVar("D", bound=_Named)
+ObserverT = TypeVar("ObserverT", bound="Observer")
+
+
+class Declarations:
+    """The declarations of one program.
+
+    Each block has a subclass, which adds the methods that declare its own kinds, such as `map` and
+    `transactional`. `App` joins them all. Something that no block offers is declared with `declare`.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name: str = checked_name("an app", name)
+        self.observers: list[Observer] = []
+        """Who follows the operations of this program, on every node."""
+        self.rules: dict[tuple[Action, str], Rule] = {}
+        """Who may do what, by action and target."""
+        self.grants: list[Grant] = []
+        self.result_keys: EncryptionKeys | None = None
+        """What `encrypt_results` was given."""
+        self.target: str = "TARGET"
+        """How the command line has named this app, for the commands that the console shows."""
+        self.features: set[str] = set()
+        """Which optional blocks its nodes have to load, such as `topics` or `secrets`."""
+        self.everything: list[tuple[str, Any]] = []
+        """Each declaration, after what messages call it."""
+        self._declared: dict[type, dict[str, Any]] = {}
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    def declare(self, what: str, declared: D) -> D:
+        """Add `declared` to the program and return it; `what` says in messages what it is, such as "map".
+
+        Raises `InvalidConfiguration` if the program has one of the same kind and name already.
+        """
+        same_kind = self._declared.setdefault(type(declared), {})
+        if declared.name in same_kind:
+            raise InvalidConfiguration(
+                f"the app {self.name!r} declares the {what} {declared.name!r} twice",
+                hint="give one of them another name",
+            )
+        same_kind[declared.name] = declared
+        self.everything.append((what, declared))
+        return declared
+
+    def observe(self, observer: ObserverT) -> ObserverT:
+        """Let `observer` follow the operations of this program, on every node that starts from now on."""
+        self.observers.append(observer)
+        return observer
+
+    def grant(self, role: Role, *, to: Iterable[str] = ()) -> Role:
+        """Give `role` to the principals that match a pattern, such as `user:*@example.org` or `group:staff`.
+
+        Without `to`, only an API key or a login link that names the role has it.
+        """
+        from .rules import Grant
+
+        self.grants.append(Grant(role, to))
+        return role
+
+    def secret(
+        self,
+        name: str,
+        *,
+        env: str = "",
+        file: str | Path = "",
+        command: str | Sequence[str] = (),
+        refresh_s: float | None = None,
+    ) -> Secret:
+        """Declare a secret. A node does not start without it, and notices when it changes.
+
+        It comes from the variable `env`, by default `COTERIE_SECRET_<NAME>`, or from what that variable names
+        with `_FILE` or `_COMMAND` appended. Failing that, from `file` or the output of `command`. Failing
+        that, from the file `name` in `$CREDENTIALS_DIRECTORY` or `/run/secrets`. By default, a file is read
+        again every second, and a command runs every minute.
+        """
+        from .secrets import Secret
+
+        self.features.add("secrets")
+        checked_name("a secret", name)
+        return self.declare("secret", Secret(name, env=env, file=file, command=command, refresh_s=refresh_s))
+
+    def encrypt_results(self, keys: EncryptionKeys) -> None:
+        """Encrypt the results that Coterie stores in order to return them again.
+
+        These are the replies of idempotent methods, and what transactions return within those methods, in
+        handlers of events and in scheduled functions. Workflows have their own `encrypt`.
+        """
+        self.result_keys = keys
+
+    def tenants(self, quota: Quota, /, **named: Quota) -> None:
+        """Give each tenant a `quota`. Those that are `named` get theirs instead."""
+        from .tenancy import Quota, Quotas
+
+        if any(type(each) is not Quota for each in (quota, *named.values())):
+            raise InvalidConfiguration("app.tenants takes quotas", hint="such as Quota(calls_per_s=100)")
+        self.features.add("tenants")
+        self.declare("quotas of", Quotas(quota, named))
+
+    def session(
+        self, seen: str | None = None, *, wait_s: float = 1.0, stale: bool = False
+    ) -> AbstractAsyncContextManager[Session]:
+        """Run an `async with` block, and all that it calls, in a causal session.
+
+        `seen` is the token `Session.seen` of a session to continue, or `""` for a new one. Without it, the
+        current session continues. An operation waits up to `wait_s` seconds for a replica that is behind, and
+        then raises `NotHereYet`. With `stale`, a read returns older data instead. Raises `InvalidArgument`
+        for a malformed token.
+        """
+        from .sessions.session import open_session
+
+        return open_session(seen, wait_s, stale=stale)
+
+    def forward_sessions(self) -> None:
+        """Carry causal sessions through HTTP, events and workflows without declaring a causal map here."""
+        self.features.add("sessions")
+
+    def restrict(self, action: Action, target: str, who: Who | None) -> None:
+        """Add the rule of a declaration, if it has one. Blocks call this for `allow=`, `read=` and so on."""
+        if who is not None:
+            from .rules import Rule, allow
+
+            self.rules[action, target] = who if isinstance(who, Rule) else allow(who)
+
+    def declared(self, kind: type[D]) -> Mapping[str, D]:
+        """Return what was declared of this kind, by name, in the order of declaration."""
+        return self._declared.get(kind, {})
+
+
+def checked_name(what: str, name: str) -> str:
+    """Return `name`; raise `InvalidConfiguration` unless it can be part of a key in every engine."""
+    if type(name) is not str or not _NAME.fullmatch(name):
+        raise InvalidConfiguration(
+            f"the name of {what} must be a letter followed by up to 63 letters, digits, _ or -, not {name!r}"
+        )
+    return name
+
+
+def checked_function(what: str, function: Any, first: str = "", *, allows: bool = False) -> None:
+    """Raise `InvalidConfiguration` unless `function` is `async` and takes a first argument called `first`."""
+    # An object may be one as well: a scheduled transaction, for instance.
+    called = type(function).__call__ if callable(function) else None
+    if not (inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(called)):
+        raise InvalidConfiguration(f"{what} must be an `async def` function, not {function!r}")
+    if hasattr(function, "__coterie_allow__") and not allows:
+        raise InvalidConfiguration(f"@allow has no effect on {what}", hint="it is for methods and workflows")
+    if not first:
+        return
+    try:
+        inspect.signature(function).bind_partial(None)
+    except TypeError:
+        raise InvalidConfiguration(
+            f"{what} must take its {first} as the first argument",
+            hint=f"async def {getattr(function, '__name__', 'f')}({first}, ...)",
+        ) from None

@@ -1,0 +1,142 @@
+"""Failure detection as a node runs it, and how a mere caller learns of its results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ...errors import CoterieError
+from ...ports.background import Background
+from ...ports.wire import Channel
+from .. import Block, Runtime, ask
+from ..membership import Event, Member, MembershipBlock, MemberState
+from ..telemetry import Family
+from .config import DetectionConfig
+from .detector import Detector
+from .messages import State
+from .table import Known
+
+__all__ = ["DetectionBlock", "DetectionStatus"]
+
+
+class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows of the others from heartbeats, probes and gossip. Keys are ids of nodes."""
+
+    suspects: dict[str, str]
+    """The state, `suspect` or `dead`, of the nodes that are suspected."""
+    phis: dict[str, float]
+    """φ of the nodes that send their heartbeats to this one: 8 is a silence that one in 10^8 has."""
+    loads: dict[str, int]
+    """How many calls other nodes are answering, by the latest report of each."""
+    health: int
+    """How much this node distrusts itself: 0 is healthy."""
+    strangers: dict[str, str]
+    """Name and address of nodes that live but are no members by the Store, which may be cut off from them."""
+
+
+class DetectionBlock(Block):
+    """Finds out which members have died or hang, so that clients call them last."""
+
+    name = "detection"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.detector: Detector | None = None
+        """None on a mere caller, and where gossip is turned off."""
+        self._membership = runtime.block(MembershipBlock)
+        self._background = Background(runtime.ports.entropy.random)
+        runtime.control.answer("suspects", self._suspects)
+
+    async def open(self) -> None:
+        if self.runtime.config.gossip_s and not self.runtime.node:
+            self._background.run("asking nodes whom they suspect", self._ask_for_ever)
+
+    async def run(self) -> None:
+        runtime, membership = self.runtime, self._membership
+        if not runtime.config.gossip_s:
+            return
+        assert membership.membership.me is not None  # noqa: S101 - it joins before this block runs
+        detector = self.detector = Detector(
+            _known(membership.membership.me),
+            runtime.ports.wire,
+            entropy=runtime.ports.entropy,
+            connect=_ping,
+            load=runtime.pending,
+            on_change=lambda: membership.directory.suspect(detector.suspected),
+            config=DetectionConfig.every(runtime.config.gossip_s),
+        )
+        runtime.on_datagram = detector.datagram
+        membership.followers.append(self._sync)
+        self._sync()
+        detector.start()
+
+    def _sync(self, _event: Event | None = None) -> None:
+        if self.detector is not None:
+            members = self._membership.members
+            self.detector.sync({each.id: _known(each) for each in members if each.address})
+
+    async def leave(self) -> None:
+        if self.detector is not None:
+            self.detector.leave()
+
+    async def close(self) -> None:
+        if self.detector is not None:
+            await self.detector.close()
+        await self._background.stop()
+
+    def collect(self) -> Iterable[Family]:
+        return () if self.detector is None else self.detector.collect()
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the fields of `DetectionStatus`; nothing where gossip is turned off."""
+        if self.detector is None:
+            return {}
+        gossip, now = self.detector.gossip, asyncio.get_running_loop().time()
+        nodes = gossip.table.members
+        registered = {member.id for member in self._membership.members}
+        phis = {id_: gossip.phi(id_, now) for id_ in gossip.watched}
+        status = DetectionStatus(
+            suspects={id_: nodes[id_].state.name.lower() for id_ in sorted(self.detector.suspected)},
+            phis={id_: round(phi, 2) for id_, phi in phis.items() if phi is not None},
+            loads={id_: load for id_ in nodes if (load := gossip.loads.get(id_)) is not None},
+            health=gossip.health.score,
+            strangers={
+                known.id: f"{known.name} at {known.address}"
+                for known in nodes.values()
+                if known.state is State.ALIVE and known.id not in registered
+            },
+        )
+        return msgspec.structs.asdict(status)
+
+    def _suspects(self) -> list[str]:
+        return [] if self.detector is None else sorted(self.detector.suspected)
+
+    async def _ask_for_ever(self) -> None:
+        """Ask one node after the other whom it suspects. A mere caller does not detect failures itself."""
+        period_s, silent = 2 * self.runtime.config.gossip_s, ""
+        while True:
+            await asyncio.sleep(period_s)
+            serving = [m for m in self._membership.members if m.address and m.state is MemberState.SERVING]
+            if len(serving) < 2:
+                self._membership.directory.suspect(frozenset())
+                continue
+            others = [member for member in serving if member.id != silent]
+            asked = others[self.runtime.ports.entropy.randbelow(len(others))]
+            silent = asked.id
+            with suppress(CoterieError):
+                channel = self.runtime.channels[asked.address]
+                suspects = await ask(channel, "suspects", list[str], timeout_s=period_s / 2)
+                self._membership.directory.suspect(frozenset(suspects))
+                silent = ""
+
+
+def _known(member: Member) -> Known:
+    return Known(member.id, member.name, member.address)
+
+
+async def _ping(channel: Channel, timeout_s: float) -> None:
+    await ask(channel, "ping", str, timeout_s=timeout_s)

@@ -1,0 +1,177 @@
+"""`Detector`: runs the gossip protocol of one node on its wire and its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+
+from ...ports.entropy import Entropy
+from ...ports.wire import Wire
+from ..telemetry import Counter, Family, counter, gauge
+from .config import DetectionConfig
+from .connections import Connect, Connections
+from .gossip import Change, Gossip, Send
+from .messages import State, decode, encode
+from .table import Known
+
+__all__ = ["Detector"]
+
+_log = logging.getLogger("coterie.detection")
+_MOST_CONNECTIONS = 64
+"""How many connections stay open. In larger clusters a probe may have to connect first."""
+
+
+class Detector:
+    """Finds out which nodes have died, by messages to and from other nodes.
+
+    `sync` tells it the members by the Store, `datagram` the messages of other nodes. The result is
+    `suspected`, a hint which nodes to call last; `on_change` is called when it has changed. `load` returns
+    how many calls this node is answering.
+    """
+
+    def __init__(
+        self,
+        me: Known,
+        wire: Wire,
+        *,
+        entropy: Entropy,
+        connect: Connect,
+        load: Callable[[], int],
+        on_change: Callable[[], None],
+        config: DetectionConfig | None = None,
+    ) -> None:
+        config = config or DetectionConfig()
+        self._loop = asyncio.get_running_loop()
+        self.gossip: Gossip = Gossip(me, config, now=self._loop.time(), chance=entropy.randbelow)
+        self.suspected: frozenset[str] = frozenset()
+        """The ids of the nodes that are suspected or declared dead."""
+        self._connections = Connections(
+            wire, connect, entropy=entropy, most=_MOST_CONNECTIONS, timeout_s=2 * config.period_s
+        )
+        self._load = load
+        self._on_change = on_change
+        self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
+        self._messages = Counter(
+            "coterie_detection_messages_total", "Messages of failure detection.", ("kind", "direction")
+        )
+        self._changes = Counter(
+            "coterie_detection_changes_total", "Changes of the state of other nodes.", ("state",)
+        )
+
+    def start(self) -> None:
+        """Begin to send messages."""
+        self._schedule()
+
+    def sync(self, members: Mapping[str, Known]) -> None:
+        """Set the members by the Store."""
+        self.gossip.sync(members)
+        self._apply_changes()
+
+    def datagram(self, body: bytes, peer: str) -> None:
+        """Process a message of another node. If it cannot be read, it is counted and dropped."""
+        if self._closed:
+            return
+        try:
+            message = decode(body)
+        except msgspec.DecodeError:
+            self._messages.add(("unreadable", "in"))
+            return
+        self._messages.add((type(message).__name__.lower(), "in"))
+        due = self.gossip.next_at
+        self._send(self.gossip.received(message, self._loop.time()))
+        self._apply_changes()
+        if self.gossip.next_at < due:
+            self._schedule()
+
+    def leave(self) -> None:
+        """Tell the others that this node leaves."""
+        if not self._closed:
+            self._send(self.gossip.leave())
+
+    async def close(self) -> None:
+        """Stop without telling other nodes. Idempotent."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._connections.close()
+
+    def _schedule(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._closed:
+            # uvloop counts in milliseconds and may call too early. The pause keeps that from becoming a busy
+            # loop.
+            at = max(self.gossip.next_at, self._loop.time() + 0.001)
+            self._timer = self._loop.call_at(at, self._tick)
+
+    def _tick(self) -> None:
+        self.gossip.loads.load = max(0, self._load())
+        self._send(self.gossip.tick(self._loop.time()))
+        self._apply_changes()
+        self._schedule()
+
+    def _send(self, sends: Iterable[Send]) -> None:
+        for send in sends:
+            self._messages.add((type(send.message).__name__.lower(), "out"))
+            self._connections.send(send.address, encode(send.message))
+
+    def _apply_changes(self) -> None:
+        changes = self.gossip.take_changes()
+        if not changes:
+            return
+        for change in changes:
+            self._report(change)
+        members = self.gossip.table.members
+        candidates = self.suspected.union(change.id for change in changes)
+        suspected = frozenset(id_ for id_ in candidates if _is_suspected(members.get(id_)))
+        if any(change.after is None or change.after >= State.DEAD for change in changes):
+            self._connections.retain(
+                {known.address for known in members.values() if known.state < State.LEFT}
+            )
+        if suspected != self.suspected:
+            self.suspected = suspected
+            self._on_change()
+
+    def _report(self, change: Change) -> None:
+        if change.after is None:
+            return
+        self._changes.add((change.after.name.lower(),))
+        if change.before is not None:
+            known = self.gossip.table.members[change.id]
+            _log.info("%s (%s) is %s", known.name, known.address, known.state.name.lower())
+
+    def collect(self) -> Iterable[Family]:
+        """Return the metrics."""
+        gossip = self.gossip
+        yield self._messages.family()
+        yield self._changes.family()
+        yield gauge("coterie_detection_suspects", "Nodes that are suspected or dead.", len(self.suspected))
+        yield gauge(
+            "coterie_detection_health",
+            "How much this node distrusts itself: 0 is healthy.",
+            gossip.health.score,
+        )
+        yield gauge("coterie_detection_links", "Connections for failure detection.", len(self._connections))
+        phis = [gossip.phi(id_, self._loop.time()) or 0.0 for id_ in gossip.watched]
+        yield gauge(
+            "coterie_detection_phi_max",
+            "The greatest phi of the nodes that send their heartbeats to this one.",
+            max(phis, default=0.0),
+        )
+        counted = gossip.statistics
+        yield counter("coterie_detection_probes_total", "Probes of other nodes.", counted.probes)
+        yield counter("coterie_detection_failed_total", "Probes without an answer.", counted.failed)
+        yield counter("coterie_detection_suspected_total", "Suspicions of other nodes.", counted.suspected)
+        yield counter("coterie_detection_died_total", "Nodes that were declared dead.", counted.died)
+        yield counter(
+            "coterie_detection_refuted_total", "Suspicions of itself that it refuted.", counted.refuted
+        )
+        yield counter("coterie_detection_paused_total", "Pauses of this node.", counted.paused)
+
+
+def _is_suspected(known: Known | None) -> bool:
+    return known is not None and known.state in {State.SUSPECT, State.DEAD}

@@ -1,0 +1,157 @@
+"""`HealthBlock`: what a node can tell `coterie doctor` about itself, its peers and the engine."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from contextlib import suppress
+
+import msgspec
+
+from ...errors import CoterieError
+from ...ports.background import Background
+from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime, ask
+from ..membership import Member, MembershipBlock
+from ..membership.machine import Event, EventKind, MemberState
+from ..telemetry.log_output import LogHandler
+
+__all__ = ["DEATHS_S", "RECENT_S", "Death", "Health", "HealthBlock", "Probe"]
+
+RECENT_S = 300.0
+"""For how long errors, events of policies and dropped log lines count as a present problem."""
+DEATHS_S = 900.0
+_PROBE_TIMEOUT_S = 2.5
+_PROBE_VALID_S = 60.0
+_PINGS_PER_S = 5
+"""On average, however many consoles are open."""
+_FEW_PEERS = 8
+_SPREAD_S = 5.0
+"""Pings that nobody waits for are spread over this time: among 50 nodes, they open 2,450 connections."""
+_MAX_REMEMBERED = 200
+_TROUBLE = {PolicyEventKind.OPEN, PolicyEventKind.BUDGET_SPENT, PolicyEventKind.SHED}
+
+
+class Death(msgspec.Struct, frozen=True):
+    """A node that left the cluster without draining."""
+
+    id: str
+    name: str
+    ago_s: float
+
+
+class Probe(msgspec.Struct, frozen=True):
+    """What a node could not reach when it last tried."""
+
+    engine: str = ""
+    """The error of a read; empty if it succeeded."""
+    peers: tuple[str, ...] = ()
+    """The ids of the nodes that did not answer."""
+
+
+class Health(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's answer to the doctor."""
+
+    received: float
+    sent: float
+    """When the question arrived and the answer left, in seconds since 1970 by the node's clock."""
+    probe: Probe
+    deaths: list[Death]
+    policies: list[PolicyEvent]
+    """Breakers that are open, and recent spent budgets and shed calls."""
+    dropped_lines: int
+    """All log lines that it has dropped, if it did so recently."""
+
+
+class _Trouble(Observer):
+    kinds: frozenset[Kind] = frozenset()
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._time = runtime.ports.clock.monotonic
+        self.latest: dict[tuple[PolicyEventKind, str, str], float] = {}
+
+    def event(self, event: PolicyEvent) -> None:
+        if event.kind is PolicyEventKind.CLOSED:
+            self.latest.pop((PolicyEventKind.OPEN, event.name, event.target), None)
+        elif event.kind in _TROUBLE:
+            self.latest[event.kind, event.name, event.target] = self._time()
+            if len(self.latest) > _MAX_REMEMBERED:
+                del self.latest[next(iter(self.latest))]
+
+
+class HealthBlock(Block):
+    """Remembers recent trouble, and probes the engine and all peers when somebody asks.
+
+    Gossip cannot replace the probe: it routes around a broken link between two nodes, and so hides it.
+    """
+
+    name = "health"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._clock = runtime.ports.clock
+        self._membership = runtime.block(MembershipBlock)
+        self._membership.followers.append(self._follow)
+        self._trouble = runtime.operations.observe(_Trouble(runtime))
+        self._deaths: deque[tuple[Member, float]] = deque(maxlen=_MAX_REMEMBERED)
+        self._background = Background(runtime.ports.entropy.random)
+        self._probing: asyncio.Task[None] | None = None
+        self._awaited = asyncio.Event()
+        self._found, self._found_at = Probe(), -math.inf
+        runtime.control.serve("health", float, self._health)
+
+    def _follow(self, event: Event) -> None:
+        if event.kind is EventKind.LEFT and event.member.state is MemberState.SERVING:
+            self._deaths.append((event.member, self._clock.monotonic()))
+
+    async def _health(self, wait_s: float) -> Health:
+        """Answer within `wait_s`. A probe that takes longer shows in a later answer.
+
+        With many peers, a caller who cannot wait for a whole probe gets the previous result at once.
+        """
+        received, now = self._clock.time(), self._clock.monotonic()
+        peers = [each for each in self._membership.members if each.address and each.id != self.runtime.id]
+        if self._probing is None or (
+            self._probing.done() and now - self._found_at > len(peers) / _PINGS_PER_S
+        ):
+            self._awaited.clear()
+            self._probing = self._background.run("probing the engine and peers", lambda: self._probe(peers))
+        if len(peers) <= _FEW_PEERS or wait_s >= _PROBE_TIMEOUT_S:
+            self._awaited.set()
+            await asyncio.wait({self._probing}, timeout=wait_s)
+        return Health(
+            received=received,
+            sent=self._clock.time(),
+            probe=self._found if now - self._found_at < _PROBE_VALID_S else Probe(),
+            deaths=[Death(each.id, each.name, now - at) for each, at in self._deaths if now - at < DEATHS_S],
+            policies=[PolicyEvent(*key) for key, at in self._trouble.latest.items() if now - at < RECENT_S],
+            dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
+        )
+
+    async def _probe(self, peers: list[Member]) -> None:
+        pings = (self._ping(peer, _SPREAD_S * turn / len(peers)) for turn, peer in enumerate(peers, 1))
+        engine, silent = await asyncio.gather(self._read(), asyncio.gather(*pings))
+        self._found, self._found_at = Probe(engine, tuple(filter(None, silent))), self._clock.monotonic()
+
+    async def _read(self) -> str:
+        try:
+            async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                await self._membership.membership.lease_of(self.runtime.id)
+        except (CoterieError, TimeoutError) as error:
+            return getattr(error, "message", f"no answer within {_PROBE_TIMEOUT_S:g} s")
+        return ""
+
+    async def _ping(self, peer: Member, delay_s: float) -> str:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self._awaited.wait()
+        if peer.id not in self._membership.membership.view.members:
+            return ""
+        try:
+            await ask(self.runtime.channels[peer.address], "ping", str, timeout_s=_PROBE_TIMEOUT_S)
+        except CoterieError:
+            return peer.id
+        return ""
+
+    async def close(self) -> None:
+        await self._background.stop()

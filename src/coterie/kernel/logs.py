@@ -1,0 +1,99 @@
+"""`LogBlock`: a node's recent errors, and log levels that change while it runs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+
+import msgspec
+
+from .block import Block
+from .runtime import Runtime
+from .telemetry import Family, counter
+from .telemetry.log_output import LogHandler
+from .telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
+
+__all__ = ["LevelChange", "LogBlock", "NodeErrors", "NodeLevels"]
+
+_log = logging.getLogger("coterie.logs")
+_configured: dict[str, int] = {}
+"""The levels that a change has replaced. Global, because the nodes of one process share their loggers."""
+
+
+class LevelChange(msgspec.Struct, frozen=True):
+    """Levels for the next `for_s` seconds. They replace an earlier change; empty ones just end it."""
+
+    levels: str
+    for_s: float
+
+
+class NodeLevels(msgspec.Struct, frozen=True):
+    """The log levels of one node."""
+
+    node: str
+    levels: str
+    until: float | None
+    """When the configured levels return, in seconds since 1970; None if they are in force."""
+
+
+class NodeErrors(msgspec.Struct, frozen=True):
+    """A node's error groups, and how many it has dropped to make room."""
+
+    groups: list[ErrorGroup]
+    dropped: int
+
+
+class LogBlock(Block):
+    """Answers `coterie errors` and `coterie log-level`."""
+
+    name = "logs"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._groups = runtime.bindings[ErrorGroups] = ErrorGroups(runtime.name, runtime.ports.clock.time)
+        self._timer: asyncio.TimerHandle | None = None
+        self._until: float | None = None
+        add_context()
+        conceal(
+            "(settings)", runtime.config.cluster_key, runtime.config.http_token, runtime.config.edge_token
+        )
+        runtime.control.serve("errors", float, self._errors)
+        runtime.control.serve("set_log_levels", LevelChange, self._change)
+        runtime.control.answer("log_levels", self._levels)
+
+    async def _errors(self, since_s: float) -> NodeErrors:
+        return NodeErrors(self._groups.since(self.runtime.ports.clock.time() - since_s), self._groups.dropped)
+
+    async def _change(self, change: LevelChange) -> NodeLevels:
+        levels = parse_levels(change.levels)
+        self._restore()
+        if levels:
+            _log.warning("the log level is %s for the next %g s", change.levels, change.for_s)
+            self._timer = asyncio.get_running_loop().call_later(change.for_s, self._restore)
+            self._until = self.runtime.ports.clock.time() + change.for_s
+        for name, level in levels.items():
+            logger = logging.getLogger(name)
+            _configured.setdefault(name, logger.level)
+            logger.setLevel(level)
+        return self._levels()
+
+    def _restore(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = self._until = None
+            while _configured:
+                name, level = _configured.popitem()
+                logging.getLogger(name).setLevel(level)
+
+    def _levels(self) -> NodeLevels:
+        names = sorted({"", *parse_levels(self.runtime.config.log_level), *_configured})
+        levels = (f"{name}={logging.getLevelName(logging.getLogger(name).level).lower()}" for name in names)
+        return NodeLevels(self.runtime.name, ",".join(levels).removeprefix("="), self._until)
+
+    async def close(self) -> None:
+        self._restore()
+
+    def collect(self) -> Iterable[Family]:
+        yield counter("coterie_log_errors_total", "Errors that were logged.", self._groups.total)
+        yield counter("coterie_log_dropped_total", "Lines that the sink did not take.", LogHandler.dropped)

@@ -1,0 +1,178 @@
+"""Membership as a node runs it: the node enters the cluster, and follows which others are members."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from ...errors import CoterieError
+from ...ports.background import Background
+from ...version import __version__
+from .. import Block, Runtime, ask
+from ..telemetry import Family, counter, gauge
+from .directory import MemberDirectory
+from .machine import Event, EventKind, Member, MemberState
+from .membership import Membership, name_taken
+from .reachability import Reachability
+
+__all__ = ["MembershipBlock"]
+
+_log = logging.getLogger("coterie.membership")
+_ANNOUNCE_S = 2.0
+"""How long a node tries to tell the others that it drains."""
+
+
+class MembershipBlock(Block):
+    """Offers a `MemberDirectory` to the other blocks, and tells `followers` of each change."""
+
+    name = "membership"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.followers: list[Callable[[Event], None]] = []
+        self.membership: Membership = Membership(
+            runtime.ports.store,
+            f"{runtime.app.name}/member/",
+            clock=runtime.ports.clock,
+            entropy=runtime.ports.entropy,
+            lease_s=runtime.lease_s,
+            on_event=self._on_event,
+            name_key=f"{runtime.app.name}/name/{runtime.name}" if runtime.config.name else "",
+            on_replaced=lambda error: runtime.fail(error),  # noqa: PLW0108 - the node sets it later
+        )
+        self._reachability = Reachability(runtime, self.membership)
+        self._background = Background(runtime.ports.entropy.random)
+        self.directory: MemberDirectory = MemberDirectory(self.membership)
+        runtime.bindings[MemberDirectory] = self.directory
+        runtime.control.answer("ping", lambda: runtime.id)
+        runtime.control.answer("time", runtime.ports.clock.time)
+
+    async def open(self) -> None:
+        await self.runtime.with_engine(self.membership.start)
+
+    async def prepare(self) -> None:
+        await self.runtime.with_engine(self._check_name)
+
+    async def _check_name(self) -> None:
+        """Refuse to start while another node of this name lives."""
+        for member in self.members:
+            if member.name == self.runtime.config.name and member.address:
+                await self._succeed(member)
+
+    async def _succeed(self, member: Member) -> None:
+        """Return when `member` is gone. Silence does not prove that: it may be behind a firewall."""
+        runtime, answer = self.runtime, None
+        with suppress(CoterieError):
+            answer = await ask(runtime.channels[member.address], "ping", str, timeout_s=1.0)
+        if answer == member.id:
+            raise name_taken(member, runtime.id)
+        if member.machine == _machine() and not _is_other_process(member.pid):
+            await self.membership.evict(member)
+            return
+        _log.warning("waiting for the lease of the previous %r on %s to expire", member.name, member.host)
+        try:
+            async with asyncio.timeout(2 * max(runtime.lease_s, runtime.ports.store.guarantees.lease_s)):
+                while member.id in self.membership.view.members:
+                    await self.membership.wait_changed()
+        except TimeoutError:
+            raise name_taken(member, runtime.id) from None
+
+    async def run(self) -> None:
+        runtime = self.runtime
+        me = self.membership.me = Member(
+            id=runtime.id,
+            name=runtime.name,
+            address=runtime.address,
+            http=runtime.http_address,
+            services=runtime.services,
+            workflows=runtime.workflows,
+            subscriptions=runtime.subscriptions,
+            schemas=tuple(runtime.schemas.items()),
+            indexes=runtime.indexes,
+            state=MemberState.SERVING,
+            started=runtime.ports.clock.time(),
+            version=__version__,
+            pid=os.getpid(),
+            host=socket.gethostname(),
+            machine=_machine(),
+            zone=runtime.config.zone,
+            weight=runtime.config.weight,
+            identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
+            principals=True,
+        )
+        await runtime.with_engine(lambda: self.membership.join(me))
+        self._background.run("checking this node's address", self._reachability.check)
+
+    @property
+    def members(self) -> Iterable[Member]:
+        """All members, as the Store has them."""
+        return tuple(self.membership.view.members.values())
+
+    async def is_member(self, id_: str) -> bool:
+        """Return whether a node is a member, as the Store says at this moment."""
+        return await self.membership.is_member(id_)
+
+    async def retire(self) -> None:
+        await self._background.stop()
+        # If this fails, the other nodes find out when they call: a draining node refuses new calls.
+        async with asyncio.timeout(_ANNOUNCE_S):
+            await self.membership.announce(MemberState.DRAINING)
+
+    async def leave(self) -> None:
+        await self.membership.leave()
+
+    async def close(self) -> None:
+        await self.membership.close()
+        await self._background.stop()
+
+    def not_ready(self) -> Iterable[str]:
+        # Eventual and causal maps work without the Store, so their nodes must keep getting traffic.
+        return () if "replication" in self.runtime.app.features and self.membership.me else self._problems()
+
+    def _problems(self) -> Iterable[str]:
+        if not self.membership.joined:
+            yield "the node is not in the cluster: it has not renewed its lease in time"
+        elif not self.membership.fresh:
+            yield "the view of the cluster is not up to date: the store does not answer"
+
+    def collect(self) -> Iterable[Family]:
+        yield gauge("coterie_members", "Members that this node sees.", len(self.membership.view.members))
+        lost = self.membership.leases_lost
+        yield counter("coterie_member_leases_lost_total", "How often the node's membership expired.", lost)
+
+    def status(self) -> Mapping[str, Any]:
+        status: dict[str, Any] = {"members": len(self.membership.view.members)}
+        if (problem := "".join(self._problems())) and not any(self.not_ready()):
+            status["warning"] = problem
+        return status
+
+    def _on_event(self, event: Event) -> None:
+        _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or "a caller")
+        self.directory.refresh()
+        for follower in self.followers:
+            follower(event)
+        if event.kind is EventKind.LEFT:
+            self.runtime.channels.retain(member.address for member in self.members)
+
+
+def _machine() -> str:
+    """Return the value of `Member.machine`. Host names are not enough: clones and containers share them."""
+    parts = [socket.gethostname()]
+    with suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+        parts += [str(Path("/proc/self/ns", kind).stat().st_ino) for kind in ("pid", "net")]
+    return "/".join(parts)
+
+
+def _is_other_process(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return not isinstance(error, ProcessLookupError)
+    return pid != os.getpid()

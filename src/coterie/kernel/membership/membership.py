@@ -1,0 +1,227 @@
+"""Keeps this node in the cluster, and follows which other nodes are members."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from ...errors import AlreadyExists, Conflict, LeaseLost, NotFound, Unavailable
+from ...ports.background import Background
+from ...ports.clock import Clock
+from ...ports.entropy import Entropy
+from ...ports.store import ABSENT, Batch, Check, Commit, Put, Store, version_of
+from .. import StoreLease, follow
+from .machine import Event, Member, MemberState, View
+
+__all__ = ["Membership", "name_taken"]
+
+_log = logging.getLogger("coterie.membership")
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Member).decode
+
+
+def name_taken(holder: Member, id_: str) -> AlreadyExists:
+    """Return the error for the node `id_`, whose name belongs to `holder`."""
+    return AlreadyExists(
+        f"a node called {holder.name!r} runs already (pid {holder.pid} on {holder.host}, id {holder.id}), "
+        f"so this one (id {id_}) cannot serve",
+        hint="stop the other, or give this one another name: --name; COTERIE_NAME for `up`",
+    )
+
+
+class Membership:
+    """This node's membership, and its view of the other members.
+
+    `start` begins to follow the view. `join` enters the cluster, with a record that lives as long as the
+    node's lease of `lease_s` seconds, and `leave` ends that. While the Store does not answer, the view stays
+    as it is.
+
+    Only one member at a time holds `name_key`. A member that has lost it to another stays out of the cluster
+    and calls `on_replaced`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        prefix: str,
+        *,
+        clock: Clock,
+        entropy: Entropy,
+        lease_s: float = 3.0,
+        on_event: Callable[[Event], None] = lambda _event: None,
+        name_key: str = "",
+        on_replaced: Callable[[AlreadyExists], None] = lambda _error: None,
+    ) -> None:
+        self.view: View = View(prefix)
+        self.me: Member | None = None
+        self.fresh: bool = False
+        """Whether the view follows the Store now."""
+        self.leases_lost: int = 0
+        self._store = store
+        self._prefix = prefix
+        self._clock = clock
+        self._lease_s = lease_s
+        self._on_event = on_event
+        self._name_key = name_key
+        self._on_replaced = on_replaced
+        self._lease: StoreLease | None = None
+        self._background = Background(entropy.random)
+        self._changed = asyncio.Event()
+
+    @property
+    def lease(self) -> StoreLease | None:
+        """The lease that the membership of this node ends with."""
+        return self._lease
+
+    @property
+    def joined(self) -> bool:
+        """Whether this node certainly is a member at this moment."""
+        return self._lease is not None and self._lease.valid
+
+    async def start(self) -> None:
+        """Follow the view, and return once it is known. Raises `Unavailable` if the Store cannot be read."""
+        await self._background.start("the view of the cluster", self._follow)
+
+    async def join(self, member: Member) -> None:
+        """Enter the cluster as `member`, and stay until `leave`. Raises `Unavailable` or `AlreadyExists`."""
+        self.me = member
+        self._lease = await self._enter(member)
+        self._background.run("the lease of this member", self._stay)
+
+    async def announce(self, state: MemberState) -> None:
+        """Tell the other members that this one is now in `state`."""
+        await self.update(state=state)
+
+    async def update(self, **fields: Any) -> None:
+        """Change fields of this member's record."""
+        if self.me is None:
+            raise LeaseLost("this node has not joined")
+        self.me = msgspec.structs.replace(self.me, **fields)
+        if self._lease is not None:
+            await self._write(self.me, self._lease)
+
+    async def leave(self) -> None:
+        """Leave the cluster: the record is gone when this returns, or else when the lease expires."""
+        lease = self._lease
+        await self.close()
+        if lease is not None:
+            with suppress(Unavailable):
+                await lease.revoke()
+
+    async def close(self) -> None:
+        """Stop without leaving, as a crash would. Idempotent."""
+        await self._background.stop()
+        self._lease = None
+
+    async def evict(self, member: Member) -> None:
+        """Delete the record of a member that is known to be dead, without waiting for its lease to expire."""
+        held = await self._store.get(self._name_key) if self._name_key else None
+        if held is not None and _decode(held.value).id == member.id:
+            with suppress(Conflict):
+                await self._store.commit(Commit((), (held.key,), (Check(held.key, held.version),)))
+        await self._store.commit(Commit((), (self._prefix + member.id,)))
+
+    async def get(self, id_: str) -> Member:
+        """Return a member as the Store has it now. Raises `NotFound`."""
+        entry = await self._store.get(self._prefix + id_)
+        if entry is None:
+            raise NotFound(f"{id_} is not a member")
+        return _decode(entry.value)
+
+    async def is_member(self, id_: str) -> bool:
+        """Return whether there is a record of a member. The view alone may not have the newest ones yet."""
+        return id_ in self.view.members or await self._store.get(self._prefix + id_) is not None
+
+    async def lease_of(self, id_: str) -> int:
+        """Return the id of a member's lease, or 0 if there is no such member."""
+        entry = await self._store.get(self._prefix + id_)
+        return 0 if entry is None else entry.lease
+
+    async def wait_changed(self) -> None:
+        """Return at the next change of the view."""
+        await self._changed.wait()
+
+    async def _enter(self, member: Member) -> StoreLease:
+        lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
+        await self._claim_name(member, lease)
+        await self._write(member, lease)
+        return lease
+
+    async def _claim_name(self, member: Member, lease: StoreLease) -> None:
+        """Hold the name for as long as `lease` lives. Raises `AlreadyExists` if another node holds it."""
+        key, version = self._name_key, ABSENT
+        while key:
+            with suppress(Conflict):
+                put = Put(key, _encode(member), lease.id)
+                await self._store.commit(Commit((put,), (), (Check(key, version),)))
+                return
+            held = await self._store.get(key)
+            if held is not None and (holder := _decode(held.value)).id != member.id:
+                raise name_taken(holder, member.id)
+            version = version_of(held)  # The name is free again, or an earlier attempt has claimed it.
+
+    async def _write(self, member: Member, lease: StoreLease) -> None:
+        await self._store.commit(Commit((Put(self._prefix + member.id, _encode(member), lease.id),)))
+
+    async def _stay(self) -> None:
+        try:
+            await self._renew()
+        except AlreadyExists as error:
+            _log.error("%s", error.message)
+            self._lease = None
+            self._on_replaced(error)
+
+    async def _renew(self) -> None:
+        """Renew the lease, and enter the cluster again when it was lost."""
+        assert self.me is not None  # noqa: S101 - the node has joined
+        while True:
+            if self._lease is None:
+                self._lease = await self._enter(self.me)
+                _log.warning("this node has joined the cluster again")
+            await asyncio.sleep(self._lease.renewal_in_s)
+            try:
+                await self._lease.renew()
+            except LeaseLost:
+                _log.warning("the lease of this member has expired: the node was silent for too long")
+                self.leases_lost += 1
+                self._lease = None
+            else:
+                await self._restore(self.me, self._lease)
+
+    async def _restore(self, member: Member, lease: StoreLease) -> None:
+        """Write the record again if another node evicted this one by mistake, or if an update was lost."""
+        if not self.fresh or self.view.members.get(member.id) == member:
+            return
+        key, record = self._prefix + member.id, _encode(member)
+        entry = await self._store.get(key)
+        if entry is None or entry.value != record:
+            await self._claim_name(member, lease)
+            put, check = Put(key, record, lease.id), Check(key, version_of(entry))
+            await self._store.commit(Commit((put,), (), (check,)))
+
+    async def _follow(self, ready: Callable[[], None]) -> None:
+        def apply(batch: Batch) -> None:
+            self.fresh = True
+            events = self.view.apply(batch)
+            ready()
+            for event in events:
+                self._tell(event)
+            if events:
+                self._changed.set()
+                self._changed = asyncio.Event()
+
+        try:
+            await follow(self._store, self._prefix, apply)
+        finally:
+            self.fresh = False
+
+    def _tell(self, event: Event) -> None:
+        try:
+            self._on_event(event)
+        except Exception:  # noqa: BLE001 - the view continues, whatever a listener does
+            _log.exception("a listener to the members of the cluster failed at %s", event)

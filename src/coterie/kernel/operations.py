@@ -1,0 +1,293 @@
+"""The one hook that sees every operation: each call, commit, lock and scheduled run.
+
+An operation is seen from outside: what kind it is, its name, who asked for it, until when, how it ended and
+how long it took. Traces, metrics and the simulator's recorder get it as an `Observer`.
+Nothing is built for a kind of operation without observers. Permissions are checked by `authorize`.
+
+    with operations.begin("acquire", "stock", spec) as operation:
+        operation.result = await acquire(spec)
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
+
+from ..errors import CoterieError, Outcome
+from ..ports.context import CURRENT, Call
+from .events import PolicyEvent
+from .telemetry.tracing import Span, Tracer, cleaned, entered
+
+if TYPE_CHECKING:
+    from .rules import Action
+
+__all__ = ["KINDS", "Kind", "Observer", "Operation", "Operations"]
+
+_log = logging.getLogger("coterie.operations")
+
+Kind: TypeAlias = Literal[
+    "call",  # a call to a service, as its caller sees it; subject: the `MethodSpec`
+    "serve",  # the same call, as the node sees it that answers; subject: the `MethodSpec`
+    "execute",  # the body of an idempotent method runs, which a repeated call spares; subject: the key
+    "read",  # one entry of a map is read; subject: its key
+    "scan",  # entries of a map are read in order; subject: prefix and limit; progress: each `Item`
+    "commit",  # one commit to the maps; subject: the `Commit`
+    "get",  # a key of an eventual or causal map is read, including any wait; subject: the stored key
+    "update",  # such a key is changed; subject: the stored key
+    "transaction",  # a transactional function until it has committed; progress: each `Transaction` to commit
+    "acquire",  # waiting for a lock, an election or a semaphore; subject: the `QueueSpec`; result: the lease
+    "reserve",  # a block of numbers of a sequence; subject: the `Sequence` and how many
+    "take",  # units of a shared rate limit; subject: limit, key, units; result: false if the Store was away
+    "run",  # a scheduled function runs for one tick; subject: the `Job` and the `Tick`
+    "lead",  # the function of a leader runs; subject: the lease
+    "publish",  # events are published outside a transaction; subject: the `Publication`
+    "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
+    "message",  # an actor handles a call, a reminder or a timer, until it is saved; subject: the `Turn`
+    "dead_letter",  # a group gives an event up; subject: the `Delivery`
+]
+KINDS: frozenset[Kind] = frozenset(get_args(Kind))
+_TRACED = frozenset({"read", "scan", "commit", "get", "update", "transaction", "acquire"})
+"""These get a span here. Calls, events and runs pass a context on, so their blocks start their spans."""
+
+
+class Operation:
+    """One operation. As a context manager it tells the observers of its begin and its end."""
+
+    __slots__ = (
+        "_observers",
+        "_time",
+        "began_s",
+        "call",
+        "duration_s",
+        "error",
+        "kind",
+        "name",
+        "outcome",
+        "result",
+        "subject",
+    )
+
+    def __init__(
+        self,
+        kind: Kind,
+        name: str,
+        subject: Any,
+        observers: tuple[Observer, ...],
+        time: Callable[[], float],
+    ) -> None:
+        self.kind: Kind = kind
+        self.name: str = name
+        """What it is about: `Shop.buy`, the name of a map or a lock."""
+        self.subject: Any = subject
+        """What it is about in detail; `Kind` says what that is."""
+        self.call: Call | None = CURRENT.get(None)
+        """Who asked for it, on which node, and until when."""
+        self.began_s: float = time()
+        """By the monotonic clock of the node."""
+        self.duration_s: float = 0.0
+        self.outcome: Literal["ok", "not_applied", "unknown"] | None = None
+        """How it ended; None while it is under way."""
+        self.error: BaseException | None = None
+        self.result: Any = None
+        self._observers = observers
+        self._time = time
+
+    @property
+    def deadline(self) -> float | None:
+        """Until when it may take, as a time of the event loop's clock; None for no deadline."""
+        return None if self.call is None else self.call.deadline
+
+    def progress(self, detail: Any) -> None:
+        """Tell the observers of a part of it, such as one page of a scan."""
+        for observer in self._observers:
+            _tell(observer.progress, self, detail)
+
+    def __enter__(self) -> Self:
+        for count, observer in enumerate(self._observers):
+            try:
+                observer.began(self)
+            except CoterieError as error:  # An observer refuses it: those before it learn that it ended.
+                self._observers = self._observers[:count]
+                self._end(error)
+                raise
+            except Exception:  # noqa: BLE001 - who watches an operation must not fail it
+                _log.exception("an observer failed at the begin of %s %s", self.kind, self.name)
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        self._end(exc)
+
+    def _end(self, error: BaseException | None) -> None:
+        self.duration_s = self._time() - self.began_s
+        self.error = error
+        if error is None or isinstance(error, GeneratorExit):  # Who has seen enough may leave a stream.
+            self.outcome = "ok"
+        else:
+            certain = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
+            self.outcome = "not_applied" if certain else "unknown"
+        for observer in reversed(self._observers):
+            _tell(observer.ended, self)
+
+
+class _Unobserved(Operation):
+    """Stands for all operations without observers."""
+
+    __slots__ = ()
+
+    def __init__(self) -> None: ...
+
+    def __setattr__(self, name: str, value: Any) -> None: ...
+
+    def progress(self, detail: Any) -> None: ...
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None: ...
+
+
+_UNOBSERVED = _Unobserved()
+
+
+class Observer:
+    """Follows operations of the `kinds` that it names. Its methods run within the operation: be quick.
+
+    An error of Coterie that `began` raises refuses the operation, which then does not take place. Whatever
+    else an observer raises is logged, and the operation continues.
+    """
+
+    kinds: frozenset[Kind] = KINDS
+    attempts: bool = False
+    """Whether `event` is told of each attempt of a call too, which makes calls cost a little more."""
+
+    def began(self, operation: Operation) -> None:
+        """An operation begins."""
+
+    def progress(self, operation: Operation, detail: Any) -> None:
+        """A part of it is done; `Kind` says what `detail` is."""
+
+    def ended(self, operation: Operation) -> None:
+        """It has ended: `outcome`, `error`, `result` and `duration_s` are known."""
+
+    def event(self, event: PolicyEvent) -> None:
+        """A policy did something on behalf of a call: a retry, a hedge, a breaker that opens."""
+
+
+class _SpanObserver(Observer):
+    """Records one operation as a child of `parent`. It leaves out keys and values, which may be personal."""
+
+    def __init__(self, parent: Span) -> None:
+        self._parent = parent
+        self._span: Span | None = None
+        self._scope: AbstractContextManager[Any] | None = None
+
+    def began(self, operation: Operation) -> None:
+        kind, name, parent = operation.kind, operation.name, self._parent
+        if kind == "acquire":  # The name of a lock often holds an id, and the name of a span should not.
+            spec = operation.subject
+            self._span = parent.child(
+                f"acquire {spec.kind}", "internal", cleaned({"coterie.lock.name": spec.name})
+            )
+        elif kind == "transaction":
+            self._span = parent.child(f"transaction {name}", "internal", {})
+        else:
+            system = {"db.system.name": "coterie"} if kind in {"get", "update"} else parent.tracer.database
+            attributes = {**system, "db.operation.name": kind, "db.collection.name": name}
+            self._span = parent.child(f"{kind} {name}".rstrip(), "client", attributes)
+            return
+        if self._span is not None:
+            self._scope = entered(self._span)
+            self._scope.__enter__()
+
+    def ended(self, operation: Operation) -> None:
+        error = None if operation.outcome == "ok" else operation.error
+        if self._scope is not None:
+            self._scope.__exit__(
+                None if error is None else type(error), error, getattr(error, "__traceback__", None)
+            )
+        elif self._span is not None:
+            self._span.end(error)
+
+
+ObserverT = TypeVar("ObserverT", bound=Observer)
+
+
+class Authorize(Protocol):
+    """Raises `PermissionDenied` if a rule forbids an action in `call`, by default the current one."""
+
+    def __call__(
+        self,
+        action: Action,
+        target: str,
+        key: str = "",
+        arguments: Callable[[], Mapping[str, Any]] = dict,
+        call: Call | None = None,
+        /,
+    ) -> None: ...
+
+
+def _allow_all(*_: object) -> None: ...
+
+
+class Operations:
+    """Tells the observers of one node what happens on it. `time` is the node's monotonic clock."""
+
+    def __init__(self, observers: Iterable[Observer] = (), time: Callable[[], float] = lambda: 0.0) -> None:
+        self._observers: tuple[Observer, ...] = ()
+        self._by_kind: dict[Kind, tuple[Observer, ...]] = dict.fromkeys(KINDS, ())
+        self._time = time
+        self.authorize: Authorize = _allow_all
+        """`Permissions.authorize`, if the app has rules."""
+        self.has_rules: bool = False
+        """Hot paths skip `authorize` without rules."""
+        self.tracer: Tracer | None = None
+        """None if tracing is off."""
+        self.attempts: bool = False
+        """Whether anybody wants to know of each attempt of a call."""
+        for observer in observers:
+            self.observe(observer)
+
+    def observe(self, observer: ObserverT) -> ObserverT:
+        """Tell `observer` from now on. Calls and maps look for observers only when a node opens them."""
+        self._observers += (observer,)
+        for kind in observer.kinds:
+            self._by_kind[kind] += (observer,)
+        self.attempts = self.attempts or observer.attempts
+        return observer
+
+    def observed(self, kind: Kind) -> bool:
+        """Return whether anybody observes operations of this kind."""
+        return bool(self._by_kind[kind])
+
+    def begin(self, kind: Kind, name: str, subject: Any = None) -> Operation:
+        """Return the operation that now begins, to be used with `with`."""
+        observers = self._by_kind[kind]
+        if kind in _TRACED and (call := CURRENT.get(None)) and call.span is not None and call.span.live:
+            observers += (_SpanObserver(call.span),)
+        return Operation(kind, name, subject, observers, self._time) if observers else _UNOBSERVED
+
+    def event(self, event: PolicyEvent) -> None:
+        """Tell the observers what a policy did."""
+        if (call := CURRENT.get(None)) and call.span is not None:
+            facts = {
+                "server.address": event.target,
+                "coterie.attempt": event.attempt,
+                "coterie.detail": event.detail,
+            }
+            call.span.event(event.kind.value, facts)
+        for observer in self._observers:
+            _tell(observer.event, event)
+
+
+def _tell(method: Callable[..., None], *arguments: Any) -> None:
+    try:
+        method(*arguments)
+    except Exception:  # noqa: BLE001 - who watches an operation must not fail it
+        _log.exception("an observer failed at %s", arguments[0])

@@ -1,0 +1,399 @@
+"""`Groups`: which node works on which partition.
+
+A group's plan assigns each partition to a member. The member with the lowest id writes it when members come
+and go; if it does not, the next one does. Rebalancing is cooperative: only the partitions that move are
+stopped. A member takes a partition by writing its owner entry, once the last owner has deleted that entry,
+lost its lease or crashed. The version of the entry is the generation. Every commit of the owner checks it, so
+a node that was replaced cannot write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NoReturn, Protocol
+
+import msgspec
+
+from ...errors import Conflict, LeaseLost
+from ...ports.background import Background, cancel_and_wait, wait_at_most
+from ...ports.codec import record_decoder
+from ...ports.store import ABSENT, Batch, Change, Check, Commit, Fence, Put, Store, version_of
+from .. import Runtime, StoreLease, follow
+from ..membership import Member, MembershipBlock, MemberState
+from .failover import Failover
+from .keys import GroupKeys
+from .planning import plans
+
+__all__ = ["Groups", "Ownership", "Replaced", "Unit", "Worker"]
+
+_log = logging.getLogger("coterie.sharding")
+_SETTLE_S = 0.02
+"""How long the planner waits for further changes: nodes often start together."""
+_NEXT_S = 0.5
+"""How much longer each further member waits for a plan before it makes one."""
+_MAX_RANK = 3
+_LOOK_S = 5.0
+"""How often a node compares the plan with what it does, if nothing seems to change."""
+_encode = msgspec.msgpack.Encoder().encode
+read_plan: Callable[[bytes], tuple[str, ...]] = record_decoder(tuple[str, ...], "a plan of a group")
+
+
+class Replaced(Exception):
+    """Another node works on the partition now, or nobody does."""
+
+
+class Worker(Protocol):
+    """Works on one partition, for as long as this node owns it."""
+
+    async def run(self) -> None:
+        """Work until cancelled. It is called again after an error, unless that is `Replaced`."""
+        ...
+
+    async def finish(self, within_s: float) -> None:
+        """Begin nothing new, and return when what is under way has ended and is written down."""
+        ...
+
+
+class Unit(msgspec.Struct, frozen=True, eq=False):
+    """Something whose partitions the nodes share: a consumer group, a topic's relays, an actor type."""
+
+    name: str
+    partitions: int
+    work: Callable[[Ownership], Worker]
+    """Returns what works on a partition."""
+    handover_s: float = 1.0
+    """How long the work under way may take when its partition moves to another node."""
+    growing: Callable[[], int] | None = None
+    """Returns the current number of partitions, if other programs can add some."""
+    planned: bool = True
+    """If false, there is no plan, and `Groups.assign` says which partitions this node takes."""
+
+
+class Ownership:
+    """The right of this node to work on a partition."""
+
+    def __init__(self, groups: Groups, unit: Unit, partition: int, version: int, lease: StoreLease) -> None:
+        self.groups: Groups = groups
+        self.unit: str = unit.name
+        self.partition: int = partition
+        self.version: int = version
+        """The generation."""
+        self.lease: StoreLease = lease
+        self.in_doubt: bool = False
+        """Whether a commit of this generation got no answer, and so may still arrive."""
+        self.ended: bool = False
+        self.key: str = groups.keys.owner(unit.name, partition)
+        self._store = groups.store
+        self._put = Put(self.key, groups.runtime.id.encode(), lease.id)
+        self._renewing = asyncio.Lock()
+        self.worker: Worker = unit.work(self)
+        self.leaving: bool = False
+        """Whether this node is giving it up."""
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """The check that succeeds only in this generation."""
+        return (Check(self.key, self.version),)
+
+    @property
+    def fences(self) -> tuple[Fence, ...]:
+        """None: the check is enough."""
+        return ()
+
+    async def commit(self, commit: Commit) -> int:
+        """Make a commit and return its revision; raise `Replaced` if this node no longer owns the partition.
+
+        An earlier one whose outcome is unknown cannot take effect after this one.
+        """
+        while True:
+            await self.settle()
+            generation = self.version
+            try:
+                return await self._store.commit(
+                    msgspec.structs.replace(commit, checks=commit.checks + self.checks)
+                )
+            except Conflict:
+                await self.verify()
+                if self.version == generation:  # One of the caller's own checks has failed.
+                    raise
+            except BaseException:
+                self.in_doubt = True
+                raise
+
+    async def settle(self) -> None:
+        """Make sure that each failed `commit` has either happened or never will. Call it before reading."""
+        if self.in_doubt:
+            await self.renew()
+
+    async def verify(self) -> None:
+        """Raise `Replaced` unless this node is the owner."""
+        generation = self.version
+        if version_of(await self._store.get(self.key)) != generation == self.version:
+            await self.renew()
+
+    async def renew(self) -> None:
+        """Begin a new generation, so that the Store refuses all commits that are still on their way."""
+        generation = self.version
+        async with self._renewing:
+            while self.version == generation:
+                entry = await self._store.get(self.key)
+                if self.ended or entry is None or entry.value != self._put.value:
+                    raise Replaced
+                try:
+                    check = Check(self.key, entry.version)
+                    self.version = await self._store.commit(Commit((self._put,), (), (check,)))
+                except LeaseLost as error:
+                    raise Replaced from error
+                except Conflict:
+                    continue
+                self.in_doubt = False
+
+
+class Groups:
+    """Shares partitions among the nodes. `units` are those that this node knows, by name."""
+
+    def __init__(
+        self, runtime: Runtime, keys: GroupKeys, units: Mapping[str, Unit], store: Store | None = None
+    ) -> None:
+        self.store: Store = store or runtime.ports.store
+        """Takes the commits of owners."""
+        self.runtime: Runtime = runtime
+        self.keys: GroupKeys = keys
+        self.units: Mapping[str, Unit] = units
+        self.owned: dict[str, Ownership] = {}
+        """What this node works on, by the key of the owner's entry."""
+        self.leaving: bool = False
+        self._membership = runtime.block(MembershipBlock)
+        self._membership.followers.append(lambda _event: self._changed())
+        self._plans: dict[str, tuple[tuple[str, ...], int]] = {}
+        self._pins: dict[str, str] = {}
+        self._owners: dict[str, tuple[str, int]] = {}
+        self._background = Background(runtime.ports.entropy.random)
+        self._failover = Failover(runtime, keys, self._background)
+        self._to_plan, self._to_take = asyncio.Event(), asyncio.Event()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._assigned: dict[str, frozenset[int]] = {}
+        self._assistants: dict[str, Sequence[str]] = {}
+
+    async def start(self, *, early_failover: bool = True) -> None:
+        """Begin to take partitions. Without `early_failover`, a crashed node keeps its own for its lease."""
+        self._background.run("the plans of groups", self._follow)
+        self._background.run("planning of groups", self._plan)
+        self._background.run("the partitions of this node", self._take)
+        if early_failover:
+            self._membership.directory.on_suspicion.append(self._suspect)
+
+    def _suspect(self, id_: str) -> None:
+        if not self.leaving:
+            self._failover.suspect(id_)
+
+    async def retire(self, within_s: float) -> None:
+        """Give up all partitions."""
+        self.leaving = True
+        releasing = (self._release(each, within_s) for each in tuple(self.owned.values()))
+        for error in await asyncio.gather(*releasing, return_exceptions=True):
+            if isinstance(error, Exception):
+                _log.warning("a partition is given up only when the lease of this node ends: %s", error)
+        await self._background.stop()
+
+    async def close(self) -> None:
+        """Stop at once, without a word to the Store. Idempotent."""
+        self.leaving = True
+        await self._background.stop()
+
+    def assign(self, unit: str, partitions: frozenset[int]) -> list[asyncio.Task[None]]:
+        """Work on these partitions of a unit without a plan. Return the tasks of those that are given up."""
+        self._assigned[unit] = partitions
+        self._to_take.set()
+        mine = (each for each in self.owned.values() if each.unit == unit)
+        return [self._tasks[each.key] for each in mine if each.partition not in partitions]
+
+    def _size(self, unit: Unit) -> int:
+        """Return the number of partitions. The last planner may have learned of new ones first."""
+        if unit.growing is None:
+            return unit.partitions
+        plan, _ = self._plans.get(unit.name, ((), ABSENT))
+        return max(unit.growing(), len(plan))
+
+    def _assignees(self, unit: Unit) -> Sequence[str]:
+        """Return the member that should own each partition, as far as this node knows."""
+        if unit.planned:
+            plan = self._plans.get(unit.name, ((), ABSENT))[0][: self._size(unit)]
+            if not self._pins:
+                return plan
+            members = {each.id for each in self._members(unit.name)}
+            pins = {key: id_ for key, id_ in self._pins.items() if id_ in members}
+            return [pins.get(self.keys.pin(unit.name, n), planned) for n, planned in enumerate(plan)]
+        mine = self._assigned.get(unit.name, ())
+        return [self.runtime.id if each in mine else "" for each in range(self._size(unit))]
+
+    def assistants(self, ownership: Ownership) -> Sequence[str]:
+        """Return the addresses of members without a partition of the unit that should help with this one."""
+        if ownership.key not in self._assistants:
+            plan, _ = self._plans.get(ownership.unit, ((), ABSENT))
+            owners = {*plan, self.runtime.id}
+            idle = [each.address for each in self._members(ownership.unit) if each.id not in owners]
+            self._assistants[ownership.key] = idle[ownership.partition :: len(plan)] if plan else ()
+        return self._assistants[ownership.key]
+
+    def is_member(self, address: str) -> bool:
+        """Return whether the node at `address` is in the cluster."""
+        return any(each.address == address for each in self._membership.members)
+
+    def _members(self, unit: str) -> list[Member]:
+        """Return the members that can work on a unit, by their ids."""
+        serving = (each for each in self._membership.members if each.state is MemberState.SERVING)
+        alive = (each for each in serving if each.id not in self._failover.crashed)
+        return sorted((each for each in alive if unit in each.subscriptions), key=lambda each: each.id)
+
+    # What the Store says.
+
+    def _changed(self) -> None:
+        self._assistants.clear()
+        self._to_plan.set()
+        self._to_take.set()
+
+    async def _follow(self) -> NoReturn:
+        await follow(self.runtime.ports.store, self.keys.groups, self._apply)
+
+    def _apply(self, batch: Batch) -> None:
+        if batch.snapshot:
+            self._plans.clear()
+            self._pins.clear()
+            self._owners.clear()
+            self._failover.crashed.clear()
+            there = {change.key for change in batch.changes}
+            for key, ownership in tuple(self.owned.items()):
+                if key not in there and batch.revision >= ownership.version:
+                    self._lose(ownership)
+        for change in batch.changes:
+            self._apply_one(change)
+        self._changed()
+
+    def _apply_one(self, change: Change) -> None:
+        if change.key.startswith(self.keys.plans):
+            unit = change.key[len(self.keys.plans) :]
+            if change.value is None:
+                self._plans.pop(unit, None)
+            else:
+                self._plans[unit] = read_plan(change.value), change.version
+        elif change.key.startswith(self.keys.pins):
+            if change.value is None:
+                self._pins.pop(change.key, None)
+            else:
+                self._pins[change.key] = change.value.decode()
+        elif change.key.startswith(self.keys.suspects):
+            self._failover.apply(change)
+        else:
+            self._owners[change.key] = (change.value or b"").decode(), change.version
+
+    # Planning.
+
+    def _wanted(self) -> dict[str, tuple[str, ...]]:
+        """Return the plans that are not as they should be."""
+        sizes = {unit: self._size(each) for unit, each in self.units.items() if each.planned}
+        members = {unit: [each.id for each in self._members(unit)] for unit in sizes}
+        before = {unit: plan for unit, (plan, _) in self._plans.items()}
+        planned = plans(before, members, sizes)
+        return {unit: plan for unit, plan in planned.items() if plan != before.get(unit)}
+
+    async def _plan(self) -> NoReturn:
+        """Write plans when members come and go, forever."""
+        store = self.runtime.ports.store
+        while True:
+            self._to_plan.clear()
+            if (wanted := self._wanted()) and not self.leaving:
+                rank = min(sum(each.id < self.runtime.id for each in self._members(unit)) for unit in wanted)
+                await asyncio.sleep(_SETTLE_S + _NEXT_S * min(rank, _MAX_RANK))
+                for unit, plan in self._wanted().items():
+                    key, version = self.keys.plans + unit, self._plans.get(unit, ((), ABSENT))[1]
+                    try:
+                        await store.commit(Commit((Put(key, _encode(plan)),), (), (Check(key, version),)))
+                    except Conflict:  # Another member was first.
+                        entry = await store.get(key)
+                        if entry is not None:
+                            self._plans[unit] = read_plan(entry.value), version_of(entry)
+            await wait_at_most(self._to_plan, _LOOK_S)
+
+    # The partitions of this node.
+
+    async def _take(self) -> None:
+        """Take the partitions that the plans give to this node, and give up the others."""
+        me = self.runtime.id
+        while not self.leaving:
+            self._to_take.clear()
+            taking = []
+            for unit in self.units.values():
+                for partition, member in enumerate(self._assignees(unit)):
+                    key = self.keys.owner(unit.name, partition)
+                    mine = self.owned.get(key)
+                    holder, version = self._owners.get(key, ("", ABSENT))
+                    free = not holder or holder in self._failover.crashed
+                    # An entry of this node without an `Ownership`: the answer to its commit was lost.
+                    if mine is None and (member if free else holder) == me:
+                        taking.append(
+                            self._take_one(unit, partition, Check(key, version if holder else ABSENT))
+                        )
+                    elif mine is not None and holder != me and version > mine.version:
+                        self._lose(mine)
+                    elif mine is not None and member != me and not mine.leaving:
+                        mine.leaving = True
+                        self._background.run(
+                            f"giving up partition {partition} of {unit.name}",
+                            partial(self._release, mine, unit.handover_s),
+                        )
+            for error in await asyncio.gather(*taking, return_exceptions=True):
+                if error is not None:
+                    raise error
+            await wait_at_most(self._to_take, _LOOK_S)
+
+    async def _take_one(self, unit: Unit, partition: int, check: Check) -> None:
+        key, lease = check.key, self._membership.membership.lease
+        if lease is None or not lease.valid:
+            return
+        put = Put(key, self.runtime.id.encode(), lease.id)
+        try:
+            version = await self.runtime.ports.store.commit(Commit((put,), (), (check,)))
+        except (Conflict, LeaseLost):  # The watch is about to say why.
+            return
+        ownership = self.owned[key] = Ownership(self, unit, partition, version, lease)
+        self._to_take.set()  # The plan may have changed meanwhile.
+        task = self._tasks[key] = self._background.run(
+            f"partition {partition} of {unit.name}", self._until_replaced(ownership)
+        )
+        task.add_done_callback(lambda _task: self._forget(ownership))
+
+    def _until_replaced(self, ownership: Ownership) -> Callable[[], Awaitable[None]]:
+        async def work() -> None:
+            try:
+                await ownership.worker.run()
+            except Replaced:
+                _log.info("partition %d of %s has another owner", ownership.partition, ownership.unit)
+
+        return work
+
+    def _forget(self, ownership: Ownership) -> None:
+        ownership.ended = True
+        if self.owned.get(ownership.key) is ownership:
+            del self.owned[ownership.key]
+            del self._tasks[ownership.key]
+        self._to_take.set()
+
+    def _lose(self, ownership: Ownership) -> None:
+        if not ownership.ended:
+            ownership.ended = True
+            self._tasks[ownership.key].cancel()
+
+    async def _release(self, ownership: Ownership, within_s: float) -> None:
+        """Finish what is under way in a partition, and let another member take it."""
+        if ownership.ended:
+            return
+        task = self._tasks[ownership.key]
+        with suppress(Replaced):
+            await ownership.worker.finish(within_s)
+            await ownership.commit(Commit((), (ownership.key,)))
+        await cancel_and_wait([task])

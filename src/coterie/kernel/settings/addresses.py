@@ -1,0 +1,100 @@
+"""The addresses that a node advertises, which may differ from those that it listens on."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from ...errors import InvalidConfiguration
+
+__all__ = ["advertised", "advertised_http", "is_loopback", "parse_advertise"]
+
+_HOST_AND_PORT = r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?"
+
+
+def parse_advertise(text: str) -> tuple[str, int]:
+    """Return the host and the port (0 if none) of `HOST[:PORT]`. Raises `InvalidConfiguration`."""
+    host, port = "", 0
+    if _ip(text):  # Kubernetes gives a pod its IPv6 address without brackets.
+        host = text
+    elif match := re.fullmatch(_HOST_AND_PORT, text, re.ASCII):
+        host, port = match[1] or match[2], int(match[3] or 0)
+    if not host or host.isdigit() or port > 65535 or _is_wildcard(host) or (":" in host and not _ip(host)):
+        raise InvalidConfiguration(
+            f"advertise must be a HOST or HOST:PORT that other nodes can connect to, not {text!r}",
+            hint="for example 10.0.0.5, [fd00::5]:7400 or shop-0.internal",
+        )
+    return host, port
+
+
+def advertised(bound: str, advertise: str) -> str:
+    """Return where other nodes reach a node that listens on `bound`. This is never a wildcard.
+
+    Raises `InvalidConfiguration` if that would take a guess.
+    """
+    host, port = _split(bound)
+    if advertise:
+        host, forwarded = parse_advertise(advertise)
+        return _join(host, forwarded or port)
+    if not _is_wildcard(host):
+        return bound
+    own = _own_addresses(ipv6=":" in host)
+    if len(own) != 1:
+        found = f"this host has several: {', '.join(own)}" if own else "none was found on this host"
+        raise InvalidConfiguration(
+            f"the node listens on {bound} and needs one address to advertise, but {found}",
+            hint="name the one that other nodes can reach: --advertise HOST, or COTERIE_ADVERTISE",
+        )
+    return _join(own[0], port)
+
+
+def advertised_http(bound: str, advertise: str) -> str:
+    """Return the address of a gateway that listens on `bound`. It is shown to people, so a guess will do."""
+    host, port = _split(bound)
+    if _is_wildcard(host):
+        own = [parse_advertise(advertise)[0]] if advertise else _own_addresses(ipv6=":" in host)
+        host = own[0] if len(own) == 1 else socket.gethostname()
+    return _join(host, port)
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this host can reach `host:port`."""
+    host, _ = _split(address)
+    ip = _ip(host)
+    return ip.is_loopback if ip else host == "localhost"
+
+
+def _own_addresses(*, ipv6: bool) -> list[str]:
+    """Return the addresses of this host that others may be able to use. Only Linux lists them."""
+    try:
+        table = Path("/proc/self/net", "if_inet6" if ipv6 else "fib_trie").read_text()
+    except OSError:
+        return []
+    if ipv6:
+        ips = [ipaddress.ip_address(bytes.fromhex(line[:32])) for line in table.splitlines()]
+    else:
+        local = re.findall(r"-- (\S+)\n(?: +/.*\n)*? +/32 host LOCAL", table)
+        ips = [ipaddress.ip_address(each) for each in local]
+    return sorted({str(ip) for ip in ips if not ip.is_loopback and not ip.is_link_local})
+
+
+def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    with suppress(ValueError):
+        return ipaddress.ip_address(host)
+    return None
+
+
+def _is_wildcard(host: str) -> bool:
+    return not host.strip("0.:")  # Resolvers also accept 0 and 0.0.
+
+
+def _split(address: str) -> tuple[str, str]:
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), port
+
+
+def _join(host: str, port: int | str) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,62 @@
+"""Parses and checks the settings of edge nodes. No I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from ...errors import InvalidConfiguration
+from ...ports import mask_url
+
+if TYPE_CHECKING:
+    from .config import NodeConfig
+
+__all__ = ["check_edge", "parse_sync"]
+
+_URL = re.compile(r"(wss?)://([\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(/[\w./~%-]*)?", re.ASCII)
+_MAX_PREFIXES = 64
+
+
+def parse_sync(text: str) -> dict[str, list[str]]:
+    """Return the prefixes of each map in `hours=hall-7/,limits`. A name alone stands for the whole map."""
+    prefixes: dict[str, list[str]] = {}
+    for part in text.split(",") if text else ():
+        name, equals, prefix = part.strip().partition("=")
+        if not name or (equals and not prefix) or len(prefix) > 512:
+            raise InvalidConfiguration(
+                f"sync must be MAP=PREFIX or MAP, not {part!r}", hint="for instance --sync hours=hall-7/"
+            )
+        prefixes[name] = sorted({*prefixes.get(name, ()), prefix})
+        if len(prefixes[name]) > _MAX_PREFIXES:
+            raise InvalidConfiguration(f"sync names more than {_MAX_PREFIXES} prefixes of the map {name!r}")
+    return prefixes
+
+
+def check_edge(config: NodeConfig) -> None:
+    """Raise `InvalidConfiguration` unless the settings are those of an edge node."""
+    if not config.edge:
+        raise InvalidConfiguration(
+            "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
+        )
+    parse_sync(config.sync)
+    for name in ("engine", "store", "log", "wire", "tunnel", "edge_maps"):
+        if getattr(config, name):
+            raise InvalidConfiguration(
+                f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"
+            )
+    if not 0 <= config.sync_every_s <= 366 * 86400:
+        raise InvalidConfiguration(f"sync_every_s must be between 0 and a year, not {config.sync_every_s}")
+    if not re.fullmatch(r"[!-~]*", config.edge_token):
+        raise InvalidConfiguration("edge_token must be printable ASCII without spaces")
+    for url in config.edge.split(","):
+        found = _URL.fullmatch(url)
+        if found is None or int(found[3] or 0) > 65535:
+            raise InvalidConfiguration(
+                f"edge must be wss://HOST[:PORT][/PATH], not {mask_url(url.partition('?')[0])!r}",
+                hint="name the HTTP gateway of the centre; credentials go in COTERIE_EDGE_TOKEN",
+            )
+        if found[1] == "ws" and found[2] not in {"localhost", "127.0.0.1", "[::1]"} and config.tls != "mesh":
+            raise InvalidConfiguration(
+                f"edge: {url} would send the token and the data unencrypted",
+                hint="use wss://, or --tls mesh if the network is encrypted already",
+            )

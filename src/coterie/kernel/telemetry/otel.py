@@ -1,0 +1,213 @@
+"""Tracing through the app's own OpenTelemetry provider. Only a process that has set one imports this.
+
+The provider samples, makes ids and exports. The node keeps all spans, the app's too, for `coterie trace`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, ClassVar
+from weakref import WeakKeyDictionary
+
+from opentelemetry import context, trace
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import Event, ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON, Sampler, SamplingResult
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+
+from ...ports.context import CURRENT
+from ...version import __version__
+from .spans import Attributes, Link, SpanData, SpanKind
+from .tracing import Span, SpanContext, Tracer, cleaned
+
+__all__ = ["LinkBased", "ProviderTracer", "has_provider"]
+
+_SCOPE = "coterie"
+_INSTRUMENTATION = InstrumentationScope(_SCOPE, __version__)
+
+
+def has_provider() -> bool:
+    """Return whether the process has set a provider of the SDK, and has not disabled it."""
+    provider = trace.get_tracer_provider()
+    return isinstance(provider, TracerProvider) and not isinstance(
+        provider.get_tracer(_SCOPE), trace.NoOpTracer
+    )
+
+
+class LinkBased(Sampler):
+    """Samples the handler of an event if its publisher was sampled. `otherwise` decides all other cases."""
+
+    def __init__(self, otherwise: Sampler) -> None:
+        self._otherwise = otherwise
+
+    def should_sample(  # noqa: PLR0917 - the SDK's signature
+        self,
+        parent_context: context.Context | None,
+        trace_id: int,
+        name: str,
+        kind: trace.SpanKind | None = None,
+        attributes: Any = None,
+        links: Sequence[trace.Link] | None = None,
+        trace_state: trace.TraceState | None = None,
+    ) -> SamplingResult:
+        """Decide about a span that is about to start."""
+        linked = any(link.context.trace_flags.sampled for link in links or ())
+        sampler = ALWAYS_ON if linked else self._otherwise
+        return sampler.should_sample(parent_context, trace_id, name, kind, attributes, links, trace_state)
+
+    def get_description(self) -> str:
+        """Return the sampler's name for diagnostics."""
+        return f"LinkBased{{{self._otherwise.get_description()}}}"
+
+
+class _ProviderSpan(Span):
+    """A span with a twin in the SDK."""
+
+    __slots__ = ("_attributes", "_current", "_links", "_token", "_twin")
+
+    def __init__(self, tracer: Tracer, data: SpanData, state: str | None, twin: trace.Span) -> None:
+        super().__init__(tracer, data, state)
+        self._twin = twin
+        self._current = trace.set_span_in_context(twin)
+        self._attributes, self._links = data.attributes, len(data.links)
+
+    def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span | None:
+        parent = self.tracer.ambient()  # The app may have started spans of its own below this one.
+        return self.tracer.start(name, kind, attributes, parent) if parent and self.live else None
+
+    def activate(self) -> None:
+        self._token = context.attach(self._current)
+
+    def deactivate(self) -> None:
+        self._current = context.get_current()  # A stream may yield within a span of the app.
+        context.detach(self._token)
+
+    def end(self, error: BaseException | None = None) -> None:
+        super().end(error)
+        data, twin = self.data, self._twin
+        if data.attributes is not self._attributes:
+            twin.set_attributes(data.attributes)
+        for link in data.links[self._links :]:
+            twin.add_link(_theirs(SpanContext(link.trace_id, link.span_id, True)))
+        for event in data.events:
+            twin.add_event(event.name, event.attributes, int(event.time * 1e9))
+        if data.error:
+            twin.set_status(trace.StatusCode.ERROR, data.error)
+        twin.end()
+
+
+class ProviderTracer(Tracer):
+    """A `Tracer` whose spans are those of the global provider."""
+
+    delegates: ClassVar[bool] = True
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        provider: Any = trace.get_tracer_provider()
+        self.root: Span = _ProviderSpan(self, self.root.data, None, trace.INVALID_SPAN)
+        self._tracer = provider.get_tracer(_SCOPE, __version__)
+        if provider not in _COLLECTORS:  # The SDK cannot remove a processor, so nodes share one.
+            provider.add_span_processor(_COLLECTORS.setdefault(provider, _Collector()))
+        self._collector = _COLLECTORS[provider]
+        self._collector.loops[self] = asyncio.get_running_loop()
+
+    def samples(self, name: str) -> bool:
+        return True
+
+    def ambient(self) -> SpanContext | None:
+        current = trace.get_current_span().get_span_context()
+        return _ours(current) if current.is_valid else None
+
+    def start(
+        self,
+        name: str,
+        kind: SpanKind,
+        attributes: Attributes,
+        parent: Span | SpanContext | None = None,
+        links: tuple[Link, ...] = (),
+    ) -> Span:
+        above = trace.get_current_span()
+        if parent is None:
+            above = trace.INVALID_SPAN
+        elif above.get_span_context().span_id != int(parent.span_id, 16):
+            above = trace.NonRecordingSpan(_theirs(parent))
+        linked = [trace.Link(_theirs(SpanContext(each.trace_id, each.span_id, True))) for each in links]
+        twin = self._tracer.start_span(
+            name, trace.set_span_in_context(above), trace.SpanKind[kind.upper()], attributes, linked
+        )
+        new, parent_id = _ours(twin.get_span_context()), "" if parent is None else parent.span_id
+        data = SpanData(
+            new.trace_id, new.span_id, parent_id, name, kind, self.node, self.time(), attributes, links
+        )
+        started = _ProviderSpan(self, data, new.state, twin)
+        started.sampled = new.sampled
+        return self._track(started)
+
+    def close(self) -> None:
+        self._collector.loops.pop(self, None)
+
+
+class _Collector(SpanProcessor):
+    """Copies the spans of the app's own instrumentation into the buffer of a node. Any thread may call it."""
+
+    def __init__(self) -> None:
+        self.loops: dict[Tracer, asyncio.AbstractEventLoop] = {}
+
+    def on_end(self, span: ReadableSpan) -> None:
+        loops, scope, call = self.loops.copy(), span.instrumentation_scope, CURRENT.get(None)
+        if not loops or span.context is None or (scope is not None and scope.name == _SCOPE):
+            return
+        tracer = call.span.tracer if call and call.span and call.span.tracer in loops else next(iter(loops))
+        ids, start_ns = _ours(span.context), span.start_time or 0
+        error = "" if span.status.is_ok else span.status.description or "error"
+        texts: Any = cleaned({"name": span.name, "kind": span.kind.name.lower(), "error": error})
+        data = SpanData(
+            ids.trace_id,
+            ids.span_id,
+            "" if span.parent is None else f"{span.parent.span_id:016x}",
+            node=tracer.node,
+            start=start_ns / 1e9,
+            duration_s=((span.end_time or start_ns) - start_ns) / 1e9,
+            attributes=cleaned(span.attributes or {}),
+            **texts,
+        )
+        with suppress(RuntimeError):  # The loop has just closed.
+            loops[tracer].call_soon_threadsafe(tracer.record, data)
+
+
+_COLLECTORS: WeakKeyDictionary[TracerProvider, _Collector] = WeakKeyDictionary()
+
+
+def _ours(theirs: trace.SpanContext) -> SpanContext:
+    state = theirs.trace_state.to_header() if theirs.trace_state else None
+    return SpanContext(f"{theirs.trace_id:032x}", f"{theirs.span_id:016x}", theirs.trace_flags.sampled, state)
+
+
+def _theirs(ours: Span | SpanContext) -> trace.SpanContext:
+    state = trace.TraceState.from_header([ours.state]) if ours.state else None
+    return trace.SpanContext(
+        int(ours.trace_id, 16), int(ours.span_id, 16), True, trace.TraceFlags(ours.sampled), state
+    )
+
+
+def readable(data: SpanData, state: str | None, resource: Resource) -> ReadableSpan:
+    """Return a span as the exporters of the SDK take it."""
+    trace_id, start_ns = int(data.trace_id, 16), int(data.start * 1e9)
+    return ReadableSpan(
+        data.name,
+        _theirs(SpanContext(data.trace_id, data.span_id, True, state)),
+        trace.SpanContext(trace_id, int(data.parent_id, 16), data.kind == "server")
+        if data.parent_id
+        else None,
+        resource,
+        data.attributes,
+        [Event(each.name, each.attributes, int(each.time * 1e9)) for each in data.events],
+        [trace.Link(_theirs(SpanContext(each.trace_id, each.span_id, True))) for each in data.links],
+        trace.SpanKind[data.kind.upper()],
+        status=trace.Status(trace.StatusCode.ERROR, data.error) if data.error else trace.Status(),
+        start_time=start_ns,
+        end_time=start_ns + int(data.duration_s * 1e9),
+        instrumentation_scope=_INSTRUMENTATION,
+    )

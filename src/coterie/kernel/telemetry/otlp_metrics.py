@@ -1,0 +1,112 @@
+"""Pushes metrics over OTLP. It needs the extra `otel`, and is loaded only if `OTEL_*` asks for it."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
+from opentelemetry.sdk.metrics import Exemplar
+from opentelemetry.sdk.metrics import export as sdk
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+
+from ...version import __version__
+from . import otlp
+from .metrics import Counter, Distribution, Family
+
+__all__ = ["MetricExport"]
+
+_log = logging.getLogger("coterie.telemetry")
+
+
+class MetricExport:
+    """Sends metrics to the collector from a thread, so that no call waits for it.
+
+    Values are cumulative from `started`, so a push makes up for all lost ones. Only the newest waits.
+    Times are in seconds since 1970.
+    """
+
+    def __init__(self, app: str, node: str, started: float) -> None:
+        self.pushes: Counter = Counter(
+            "coterie_metric_pushes_total",
+            "Pushes over OTLP: sent, failed, or dropped for a newer one.",
+            ("outcome",),
+        )
+        for outcome in ("sent", "failed", "dropped"):  # The thread must not add a label during a scrape.
+            self.pushes.add((outcome,), 0)
+        self._resource = otlp.resource(app, node)
+        self._started = started
+        self._exporter: sdk.MetricExporter | None = None
+        self._waiting: tuple[Sequence[Family], float] | None = None
+        self._closing = False
+        self._changed = threading.Condition()
+        self._thread = threading.Thread(target=self._run, name="coterie-metrics", daemon=True)
+        self._thread.start()
+
+    def push(self, families: Sequence[Family], now: float) -> None:
+        """Hand metrics to the thread, in place of any that still wait."""
+        with self._changed:
+            if self._waiting is not None:
+                self.pushes.add(("dropped",))
+            self._waiting = families, now
+            self._changed.notify()
+
+    def close(self, timeout_s: float) -> None:
+        """Send what waits. Blocks for at most `timeout_s`."""
+        with self._changed:
+            self._closing = True
+            self._changed.notify()
+        self._thread.join(timeout_s)
+
+    def _run(self) -> None:
+        while (waiting := self._take()) is not None:
+            self.pushes.add(("sent" if self._send(*waiting) else "failed",))
+        if self._exporter is not None:
+            self._exporter.shutdown()
+
+    def _take(self) -> tuple[Sequence[Family], float] | None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._waiting or self._closing)
+            waiting, self._waiting = self._waiting, None
+            return waiting
+
+    def _send(self, families: Sequence[Family], now: float) -> bool:
+        try:
+            self._exporter = self._exporter or OTLPMetricExporter()
+            metrics = [_metric(each, _ns(self._started), _ns(now)) for each in families if each.samples]
+            scope = sdk.ScopeMetrics(InstrumentationScope("coterie", __version__), metrics, "")
+            data = sdk.MetricsData([sdk.ResourceMetrics(self._resource, [scope], "")])
+            return self._exporter.export(data) is sdk.MetricExportResult.SUCCESS
+        except Exception:  # noqa: BLE001 - counted, and tried again with the next push
+            _log.exception("metrics were not exported: check the OTEL_EXPORTER_OTLP_* variables")
+            return False
+
+
+def _metric(family: Family, start_ns: int, now_ns: int) -> sdk.Metric:
+    """Convert a family. It keeps its name, so that the same dashboards work whichever way it travels."""
+    numbers, histograms = [], []
+    unknown: Any = None  # OTLP's minimum and maximum are optional.
+    for sample in family.samples:
+        head, value = (dict(zip(family.labels, sample.labels, strict=True)), start_ns, now_ns), sample.value
+        if isinstance(value, Distribution):
+            exemplars = [
+                Exemplar({}, each.value, _ns(each.time), int(each.span_id, 16), int(each.trace_id, 16))
+                for each in (value.exemplars or {}).values()
+            ]
+            point = *head, sum(value.counts), value.sum, value.counts, value.bounds
+            histograms.append(sdk.HistogramDataPoint(*point, unknown, unknown, exemplars))
+        else:
+            numbers.append(sdk.NumberDataPoint(*head, float(value)))
+    cumulative = sdk.AggregationTemporality.CUMULATIVE
+    data: sdk.DataT = sdk.Gauge(numbers)
+    if family.kind == "counter":
+        data = sdk.Sum(numbers, cumulative, is_monotonic=True)
+    elif family.kind == "histogram":
+        data = sdk.Histogram(histograms, cumulative)
+    return sdk.Metric(family.name, family.help, "", data)
+
+
+def _ns(seconds: float) -> int:
+    return round(seconds * 1e9)

@@ -1,0 +1,88 @@
+"""Tenants: customers who share an app, but not its data or its capacity."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Protocol
+
+import msgspec
+
+from ..errors import InvalidArgument, InvalidConfiguration, PermissionDenied
+from ..ports.context import Principal, current
+from .names import quoted, unquoted
+
+__all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefix"]
+
+
+class Quota(msgspec.Struct, frozen=True, kw_only=True):
+    """What one tenant may use. 0 means no limit."""
+
+    calls_per_s: float = 0
+    """Calls in the whole cluster, on average."""
+    burst: int = 0
+    """How many calls may come at once after a quiet time; by default, those of one second."""
+    in_flight: int = 0
+    """Calls and streams that one node answers at once."""
+    stored_bytes: int = 0
+    """Keys and values in all per-tenant maps together."""
+
+    def __post_init__(self) -> None:
+        for name, value in msgspec.structs.asdict(self).items():
+            if not isinstance(value, int | float) or not 0 <= value < math.inf:
+                raise InvalidConfiguration(f"{name} must be a number of 0 or more, not {value!r}")
+        if self.burst and not self.calls_per_s:
+            raise InvalidConfiguration("burst has no effect without calls_per_s")
+
+
+class Quotas(msgspec.Struct, frozen=True):
+    """What `app.tenants` declares."""
+
+    default: Quota
+    named: Mapping[str, Quota]
+    name: str = "tenants"
+
+    def of(self, tenant: str) -> Quota:
+        """Return the quota of a tenant."""
+        return self.named.get(tenant, self.default)
+
+
+class Budgets(Protocol):
+    """Enforces quotas. If the app declares any, a node has this in its `bindings`, by this type."""
+
+    def admit(self, tenant: str) -> AbstractAsyncContextManager[None]:
+        """Count a call for as long as it runs, or raise `RateLimited`."""
+        ...
+
+    def charge(self, tenant: str, size: int) -> None:
+        """Count a write of `size` bytes, or raise `TooLarge` or `RateLimited`."""
+        ...
+
+
+def as_tenant(name: str) -> AbstractContextManager[None]:
+    """Act as the app itself within the `with`, on the data of the tenant `name`: for jobs, scripts and tests.
+
+    No rule applies to the app itself, so never take `name` from an argument that a tenant controls.
+    """
+    from .rules import acting_as
+
+    if type(name) is not str or not name or not name.isprintable():
+        raise InvalidArgument(f"the name of a tenant must be printable text, not {name!r:.60}")
+    return acting_as(Principal("node", "", name))
+
+
+def tenant_prefix(what: object, tenant: str = "") -> str:
+    """Return what a tenant's keys begin with, by default the current one; or raise `PermissionDenied`."""
+    who = Principal("node", "", tenant) if tenant else current().principal
+    if who is None or not who.tenant:
+        raise PermissionDenied(
+            f"{what} is kept per tenant, and {who or 'the running code'} belongs to none",
+            hint="credentials name the tenant; the app's own code uses as_tenant(NAME), a command --tenant",
+        )
+    return f"{quoted(who.tenant)}/"
+
+
+def tenant_of(key: str) -> str:
+    """Return the tenant of a key that begins with a `tenant_prefix`."""
+    return unquoted(key.partition("/")[0])

@@ -1,0 +1,53 @@
+"""`App`: the declarations of one program."""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager
+
+from ..calls.resilience.declarations import LimitDeclarations
+from ..calls.services.declarations import ServiceDeclarations
+from ..events.declarations import TopicDeclarations
+from ..kernel import NodeConfig
+from ..state.coordination.declarations import CoordinationDeclarations
+from ..state.declarations import StateDeclarations
+from ..work.actors.declarations import ActorDeclarations
+from ..work.workflows.declarations import WorkflowDeclarations
+from .connection import Connection, connect
+from .mount import MountedNode, asgi
+from .trials import TrialDeclarations
+
+__all__ = ["App"]
+
+
+class App(
+    ActorDeclarations,
+    ServiceDeclarations,
+    StateDeclarations,
+    CoordinationDeclarations,
+    LimitDeclarations,
+    WorkflowDeclarations,
+    TopicDeclarations,
+    TrialDeclarations,
+):
+    """One program: what it declares, without a trace of where it runs.
+
+    The declarations are handles. They work in any code that runs on a node of this app, or inside
+    `async with app.connect():`. `policy` is what all clients call under where nothing nearer says otherwise;
+    `limit` and `queue` are how many calls one node answers at once, to each service without an own limit.
+    """
+
+    def connect(
+        self, engine: str | None = None, *, config: NodeConfig | None = None
+    ) -> AbstractAsyncContextManager[Connection]:
+        """Join as a caller that serves nothing: within the `async with`, the handles work.
+
+        `engine` is the URL of the engine that the nodes run on; by default what `coterie run` would use.
+        """
+        return connect(self, engine=engine, config=config)
+
+    def asgi(self, *, config: NodeConfig | None = None) -> MountedNode:
+        """Return an ASGI app that runs a node in its lifespan and serves its HTTP gateway.
+
+        Mount it in FastAPI or Starlette, or run it with any ASGI server.
+        """
+        return asgi(self, config=config)

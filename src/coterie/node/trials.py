@@ -1,0 +1,142 @@
+"""What an app says about itself for `coterie sim`: who uses it, and what must hold while they do.
+
+Nothing of it runs in a normal run of the app.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, overload
+
+import msgspec
+
+from ..errors import InvalidConfiguration
+from ..kernel.declarations import Declarations
+
+__all__ = ["Promise", "TrialDeclarations", "Workload"]
+
+W = TypeVar("W", bound=Callable[..., Awaitable[object]])
+F = TypeVar("F", bound=Callable[[], object])
+
+
+class Workload(msgspec.Struct, frozen=True, kw_only=True):
+    """A client of the app: `function` runs again and again, on `clients` hosts, each by itself.
+
+    `pause_s` is the mean of the pause between two runs, in seconds.
+    """
+
+    name: str
+    function: Callable[..., Any]
+    clients: int
+    pause_s: float
+    numbered: bool
+    """Whether the function takes the client's number, from 0."""
+
+
+class Promise(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that must hold: `function` returns false, or asserts, when it does not.
+
+    For `app.eventually`, `within_s` is how long after the last fault it may take to become true.
+    """
+
+    name: str
+    function: Callable[[], Any]
+    within_s: float
+
+
+class TrialDeclarations(Declarations):
+    """The methods of an app that say how `coterie sim` tries it."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.workloads: list[Workload] = []
+        self.invariants: list[Promise] = []
+        """What `always` declares."""
+        self.goals: list[Promise] = []
+        """What `eventually` declares."""
+
+    @overload
+    def workload(self, function: W) -> W: ...
+    @overload
+    def workload(self, *, clients: int = 1, pause_s: float = 1.0) -> Callable[[W], W]: ...
+    def workload(self, function: W | None = None, *, clients: int = 1, pause_s: float = 1.0) -> Any:
+        """Declare a client of the app for `coterie sim`; it has no effect in a normal run.
+
+        In each universe the function runs on hosts of its own, `clients` of them, again and again with
+        a pause of about `pause_s` seconds, for as long as faults happen. It may take the client's
+        number. An error of Coterie, or one that the app declares, ends a run of it and no more; any
+        other exception is a broken promise, a failed `assert` above all.
+        """
+
+        def declare(function: W) -> W:
+            self.workloads.append(_workload(function, clients=clients, pause_s=pause_s))
+            return function
+
+        return declare if function is None else declare(function)
+
+    def always(self, function: F) -> F:
+        """Declare what must hold whenever nothing is under way; for `coterie sim`, like `workload`.
+
+        The function, `async` or not, runs on a client, takes no arguments, and says that the promise is
+        broken by returning false or by an `assert`. It must not write. It is called between operations
+        while faults happen, and at the end.
+        """
+        self.invariants.append(_promise("always", function))
+        return function
+
+    @overload
+    def eventually(self, function: F) -> F: ...
+    @overload
+    def eventually(self, *, within_s: float = 30.0) -> Callable[[F], F]: ...
+    def eventually(self, function: F | None = None, *, within_s: float = 30.0) -> Any:
+        """Declare what must become true within `within_s` after the last fault; otherwise as `always`."""
+
+        def declare(function: F) -> F:
+            self.goals.append(_promise("eventually", function, within_s=within_s))
+            return function
+
+        return declare if function is None else declare(function)
+
+
+def _workload(function: Callable[..., Any], *, clients: int, pause_s: float) -> Workload:
+    """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
+    name = _name(function)
+    if not inspect.iscoroutinefunction(function):
+        raise InvalidConfiguration(f"the workload {name!r} must be an `async def` function")
+    if type(clients) is not int or not 1 <= clients <= 100:
+        raise InvalidConfiguration(f"the workload {name!r} must have 1 to 100 clients, not {clients!r}")
+    if not 0 <= pause_s <= 3600:
+        raise InvalidConfiguration(f"the workload {name!r} must pause for 0 to 3,600 s, not {pause_s!r}")
+    required = _required(function)
+    if required > 1:
+        raise InvalidConfiguration(
+            f"the workload {name!r} takes {required} arguments",
+            hint="it gets none, or one: the number of the client, from 0",
+        )
+    parameters = inspect.signature(function).parameters
+    return Workload(name=name, function=function, clients=clients, pause_s=pause_s, numbered=bool(parameters))
+
+
+def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
+    """Return `function` as a promise; raise `InvalidConfiguration` if it cannot be one."""
+    name = _name(function)
+    if not callable(function) or _required(function):
+        raise InvalidConfiguration(f"{name!r} of app.{kind} must be a function without arguments")
+    if not 0 <= within_s <= 3600:
+        raise InvalidConfiguration(
+            f"{name!r} of app.{kind} must become true within 0 to 3,600 s, not {within_s!r}"
+        )
+    return Promise(name=name, function=function, within_s=within_s)
+
+
+def _name(function: Any) -> str:
+    return getattr(function, "__name__", repr(function))
+
+
+def _required(function: Callable[..., Any]) -> int:
+    found = inspect.signature(function).parameters.values()
+    return sum(
+        each.default is each.empty and each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}
+        for each in found
+    )

@@ -1,0 +1,119 @@
+"""Background tasks of a node: they run again when they fail, until they are stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import Any
+
+from ..errors import CoterieError
+
+__all__ = ["Background", "backoff_s", "cancel_and_wait", "wait_at_most"]
+
+_log = logging.getLogger("coterie.background")
+
+Work = Callable[[], Awaitable[object]]
+
+
+class Background:
+    """The background tasks of one part of a node.
+
+    A task that fails is logged and run again after a pause, which doubles with each failure in a row up to
+    `longest_pause_s`. A `CancelledError` that nobody asked the task for is a failure like any other.
+    `random` returns floats in [0, 1); it keeps nodes that fail together from trying again together.
+    """
+
+    def __init__(self, random: Callable[[], float], *, longest_pause_s: float = 1.0) -> None:
+        self._random = random
+        self._longest_pause_s = longest_pause_s
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def run(self, name: str, work: Work) -> asyncio.Task[None]:
+        """Call `work` until it returns without an error, or until `stop`. `name` is for logs."""
+        task = asyncio.create_task(self._run(name, work), name=name)
+        self._tasks.append(task)
+        task.add_done_callback(self._tasks.remove)
+        return task
+
+    async def start(self, name: str, work: Callable[[Callable[[], None]], Awaitable[object]]) -> None:
+        """Run `work(ready)` as `run` does, and return once it has called `ready`.
+
+        What `work` raises before that is raised here, and `work` is not run again.
+        """
+        started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def ready() -> None:
+            if not started.done():
+                started.set_result(None)
+
+        async def attempt() -> None:
+            try:
+                await work(ready)
+            except Exception as error:
+                if started.done():
+                    raise
+                started.set_exception(error)
+
+        self.run(name, attempt)
+        await started
+
+    async def stop(self) -> None:
+        """Cancel all tasks, and return when they have ended. Idempotent."""
+        await cancel_and_wait(tuple(self._tasks))
+
+    async def _run(self, name: str, work: Work) -> None:
+        task, time = asyncio.current_task(), asyncio.get_running_loop().time
+        assert task is not None  # noqa: S101 - a coroutine runs in a task
+        failures = 0
+        while True:
+            began, requests = time(), task.cancelling()
+            try:
+                await work()
+            except asyncio.CancelledError as error:
+                if task.cancelling() > requests:
+                    raise
+                failure: BaseException = error
+            except Exception as error:  # noqa: BLE001 - logged, and run again
+                failure = error
+            else:
+                return
+            failures = 1 if time() - began > self._longest_pause_s else failures + 1
+            pause_s = backoff_s(failures, first_s=0.02, longest_s=self._longest_pause_s)
+            pause_s *= 0.5 + 0.5 * self._random()
+            expected = isinstance(failure, CoterieError)
+            _log.log(
+                logging.WARNING if expected else logging.ERROR,
+                "%s failed and runs again in %.2f s: %s",
+                name,
+                pause_s,
+                failure if str(failure) else type(failure).__name__,
+                exc_info=None if expected else failure,
+            )
+            await asyncio.sleep(pause_s)
+
+
+def backoff_s(failures: int, *, first_s: float, longest_s: float) -> float:
+    """Return the pause after `failures` in a row: it doubles with each one, up to `longest_s`."""
+    # An outage may last for thousands of failures, and 2.0 ** 1024 is no float.
+    return min(longest_s, first_s * 2.0 ** min(failures, 60))
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel `tasks` and return when all have ended. Their results and errors are dropped."""
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)
+    for task in tasks:
+        if not task.cancelled():
+            task.exception()  # The loop logs errors that nobody has asked for.
+
+
+async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
+    """Return when `event` is set, or after `seconds`."""
+    # Before Python 3.12, asyncio.wait_for swallows a cancellation that comes together with the event.
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -1,0 +1,284 @@
+"""Typed values to bytes and back: msgpack on the wire and in stores, JSON for people.
+
+Dataclasses, msgspec Structs, the standard types that msgspec knows (numbers, text, bytes, dates,
+UUID, Decimal, enums, collections, unions, TypedDict, NamedTuple) and, when it is installed, pydantic
+models, which may stand anywhere inside the others.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import sys
+from collections import deque
+from collections.abc import Callable
+from types import EllipsisType
+from typing import Any, Generic, TypeVar, cast, get_type_hints
+
+import msgspec
+
+from ...errors import InvalidArgument, InvalidConfiguration
+from .descriptions import Portable, is_model, names_in_data, parts, portable_type, type_info
+from .losses import find_loss, loss_check
+from .unknown import Find, field_finder
+
+__all__ = [
+    "ENCODER",
+    "UNENCODABLE",
+    "UNREADABLE",
+    "Buffer",
+    "Codec",
+    "codec_for",
+    "decode_hook",
+    "encode_hook",
+    "received_hook",
+    "refuse_loss",
+    "result_codec",
+    "schema_hook",
+    "type_name",
+]
+
+T = TypeVar("T")
+
+UNENCODABLE = (TypeError, ValueError, OverflowError, RecursionError)
+"""What `Codec.encode` raises for a value that is of the type and cannot be encoded, such as 2**70."""
+
+UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+"""What `Codec.read` raises for bytes that are no value of the type."""
+
+Buffer = bytes | bytearray | memoryview | msgspec.Raw
+
+
+_PRINTED = ("ipaddress", "pathlib", "pydantic", "pydantic_core", "re")
+"""Modules whose objects travel as the text, or the list, that pydantic makes of them and reads again."""
+
+
+def encode_hook(value: Any) -> Any:
+    """Turn a pydantic model, or a value of its fields, into what msgspec encodes; else raise `TypeError`."""
+    cls = type(value)
+    if is_model(cls):
+        return value.model_dump(by_alias=True, round_trip=True)
+    if isinstance(value, Portable):
+        return value.__portable__()
+    if hasattr(value, "get_secret_value"):
+        return value.get_secret_value()
+    core = sys.modules.get("pydantic_core")
+    if core is not None and cls.__module__.partition(".")[0] in _PRINTED:
+        return core.to_jsonable_python(value)
+    if cls is deque:
+        return list(value)
+    raise TypeError(f"a value of type {type_name(cls)} cannot be sent or stored")
+
+
+def _json_hook(value: Any) -> Any:
+    # For people and for HTTP, where the computed fields of a model count as well.
+    return value.model_dump(by_alias=True) if is_model(type(value)) else encode_hook(value)
+
+
+def decode_hook(cls: type[Any], value: Any) -> Any:
+    """Build a pydantic model from decoded data; errors become msgspec's, with the path."""
+    return _build(cls, value, strict=None)
+
+
+def received_hook(cls: type[Any], value: Any) -> Any:
+    # Text stands for some types on the wire, which a strict model would refuse.
+    return _build(cls, value, strict=False)
+
+
+def _build(cls: type[Any], value: Any, *, strict: bool | None) -> Any:
+    if is_model(cls):
+        if isinstance(value, cls):
+            return value
+        try:
+            return cls.model_validate(value, strict=strict)
+        except ValueError as error:
+            details = getattr(error, "errors", None)
+            if details is None:
+                raise
+            first = details()[0]
+            path = ".".join(str(part) for part in first["loc"])
+            raise ValueError(f"{first['msg']} at `{path}`") from None
+    if plain := portable_type(cls):
+        if isinstance(value, cls):
+            return value
+        return cls.__from_portable__(msgspec.convert(value, plain, str_keys=True, dec_hook=received_hook))
+    raise TypeError(f"{type_name(cls)} cannot be received")
+
+
+def schema_hook(cls: type[Any]) -> dict[str, Any]:
+    """Return the JSON schema of a pydantic model, with its definitions inline."""
+    if is_model(cls):
+        return cast("dict[str, Any]", cls.model_json_schema())
+    raise NotImplementedError(f"{type_name(cls)} has no JSON schema")
+
+
+def type_name(tp: object) -> str:
+    """Return `tp` as a reader would write it."""
+    if isinstance(tp, type) and not getattr(tp, "__args__", None):
+        return tp.__qualname__
+    return str(tp).replace("typing.", "")
+
+
+class Codec(Generic[T]):
+    """Encodes and decodes one type. Made once a declaration by `codec_for`, used for every value."""
+
+    __slots__ = ("_from_json", "_unknown_field", "encode", "has_objects", "info", "read", "type")
+
+    encode: Callable[[T], bytes]
+    """Return the msgpack encoding of a value; it is not checked against the type, except that an object of a
+    subclass is refused (`TypeError`), since what the subclass adds would get lost."""
+    read: Callable[[Buffer], T]
+    """As `decode`, for hot paths: it raises one of `UNREADABLE` for a value of another type."""
+
+    def __init__(self, tp: Any) -> None:
+        self.type: Any = tp
+        self.info: msgspec.inspect.Type = _described(tp)
+        self.has_objects: bool = any(isinstance(part, _OBJECTS) for part in parts(self.info))
+        """Whether values may hold objects with fields, to which a later version may add some."""
+        self._unknown_field: Find | EllipsisType | None = ...  # A model may name types that come later.
+        self.encode = _guarded(self.info)
+        self.read = msgspec.msgpack.Decoder(tp, dec_hook=received_hook).decode
+        self._from_json = msgspec.json.Decoder(tp, dec_hook=decode_hook).decode
+
+    def decode(self, data: Buffer) -> T:
+        """Return the value that msgpack `data` holds; raise `InvalidArgument` when it is of another type."""
+        try:
+            return self.read(data)
+        except UNREADABLE as error:
+            raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
+
+    def encode_json(self, value: T) -> bytes:
+        """Return the JSON encoding of a value; raise `ValueError` for `nan` and `inf`, which JSON lacks."""
+        encoded = _JSON_ENCODER.encode(value)
+        if b"null" in encoded:  # msgspec writes null for such numbers, too.
+            plain = msgspec.to_builtins(value, str_keys=True, enc_hook=encode_hook)
+            json.dumps(plain, allow_nan=False)
+        return encoded
+
+    def decode_json(self, data: Buffer | str, *, strict: bool = True) -> T:
+        """Return the value that JSON `data` holds; raise `InvalidArgument` when it is of another type.
+
+        If `strict`, it must not have unknown fields either: a person may have misspelled the name of one.
+        """
+        try:
+            value: T = self._from_json(data)
+            if self._unknown_field is ...:
+                self._unknown_field = field_finder(self.info)
+            if strict and self._unknown_field and (found := self._unknown_field(msgspec.json.decode(data))):
+                where = f" - at `${found[0]}`" if found[0] else ""
+                raise msgspec.ValidationError(f"Object contains unknown field `{found[1]}`{where}")
+        except UNREADABLE as error:
+            raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
+        return value
+
+    def encode_valid(self, value: T) -> bytes:
+        """Return `encode(validate(value))`, without encoding an object twice."""
+        if type(value) is not self.type:
+            return self.encode(self.validate(value))
+        encoded = self.encode(value)
+        if self.has_objects:
+            self.decode(encoded)
+        return encoded
+
+    def validate(self, value: object) -> T:
+        """Return `value` as the codec's type; raise `InvalidArgument` unless `decode` would return it.
+
+        What cannot be encoded at all is left to `encode`.
+        """
+        try:
+            checked = cast("T", msgspec.convert(value, self.type, dec_hook=decode_hook))
+        except msgspec.ValidationError as error:
+            raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
+        if self.has_objects:
+            # An instance of a class was taken as it is, whatever its fields hold.
+            try:
+                encoded = self.encode(cast("T", value))
+            except UNENCODABLE:
+                return cast("T", value)
+            self.decode(encoded)
+        return checked
+
+
+ENCODER = msgspec.msgpack.Encoder(enc_hook=encode_hook)
+_JSON_ENCODER = msgspec.json.Encoder(enc_hook=_json_hook)
+
+
+def codec_for(tp: Any) -> Codec[Any]:
+    """Return a codec of type `tp`; raise `InvalidConfiguration` when values of it cannot be encoded."""
+    return Codec(tp)
+
+
+def result_codec(function: Callable[..., Any]) -> Codec[Any]:
+    """Return a codec of what `function` returns, by its annotation; raise as `codec_for` does."""
+    returns = get_type_hints(function, include_extras=True).get("return", Any)
+    return codec_for(None if returns is type(None) else returns)
+
+
+def _guarded(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
+    """Return the encoder of a type, which refuses values of which something would get lost."""
+    encode, may_lose = ENCODER.encode, loss_check(info)
+    if may_lose is None:
+        return encode
+
+    def encode_checked(value: Any) -> bytes:
+        if may_lose():
+            refuse_loss(value, info)
+        return encode(value)
+
+    return encode_checked
+
+
+def refuse_loss(value: object, info: msgspec.inspect.Type) -> None:
+    """Raise `TypeError` if a part of `value` would get lost: `info` declares less in its place."""
+    if found := find_loss(value, info):
+        raise TypeError(found)
+
+
+def _described(tp: Any) -> msgspec.inspect.Type:
+    """Return msgspec's description of `tp`; raise if values of it cannot be encoded."""
+    try:
+        info = type_info(tp)
+    except (TypeError, NameError) as error:
+        raise InvalidConfiguration(
+            f"values of type {type_name(tp)} cannot be sent or stored: {error}"
+        ) from error
+    for part in parts(info):
+        if isinstance(part, msgspec.inspect.CustomType) and not portable_type(part.cls):
+            if not is_model(part.cls):
+                raise InvalidConfiguration(
+                    f"values of type {type_name(part.cls)} cannot be sent or stored",
+                    hint="use a dataclass, a msgspec.Struct, a pydantic model or a standard type",
+                )
+            _check_model(part.cls)
+    return info
+
+
+@functools.lru_cache(maxsize=1024)
+def _check_model(cls: Any) -> None:
+    """Raise `InvalidConfiguration` if a pydantic model has fields that cannot be sent."""
+    for name, field in cls.model_fields.items():
+        read, written = names_in_data(cls, name)
+        if written not in read or (field.exclude and field.is_required()):
+            raise InvalidConfiguration(
+                f"the field `{name}` of {type_name(cls)} cannot be sent: it does not read what it writes",
+                hint="give it one alias for both, and do not exclude it",
+            )
+    pydantic = sys.modules["pydantic"]
+    try:
+        cls.model_json_schema(mode="serialization")
+    except pydantic.errors.PydanticUserError as error:
+        if not isinstance(error, pydantic.errors.PydanticInvalidForJsonSchema):
+            return  # The model is not complete yet: it names a type that comes later.
+        raise InvalidConfiguration(
+            f"values of type {type_name(cls)} cannot be sent or stored: {str(error).splitlines()[0]}",
+            hint="give its fields standard types",
+        ) from None
+
+
+_OBJECTS = (
+    msgspec.inspect.CustomType,
+    msgspec.inspect.DataclassType,
+    msgspec.inspect.NamedTupleType,
+    msgspec.inspect.StructType,
+    msgspec.inspect.TypedDictType,
+)

@@ -1,0 +1,195 @@
+"""Where a handle finds the node it runs on: the one ContextVar of Coterie.
+
+Module-level handles (`stock`, `payments`) are declarations without state. At each use they ask
+`current()` for the call they run in, and its `bindings` for what this node made of the declaration,
+so that several nodes live in one process in tests and in simulation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextvars import ContextVar, Token
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ..errors import CoterieError, NotRunning, Outcome
+
+__all__ = [
+    "CURRENT",
+    "Call",
+    "Metadata",
+    "Principal",
+    "TraceIds",
+    "current",
+    "enter",
+    "leave",
+    "load_session",
+    "note_failure",
+    "save_session",
+    "trace_ids",
+]
+
+
+class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Who a call is made for. The gateway finds that out from credentials, never from an argument."""
+
+    kind: str
+    """`user`, `service` (an API key), `cert`, `app` (another app), `anonymous`, or `node`."""
+    name: str
+    tenant: str = ""
+    groups: tuple[str, ...] = ()
+    """As the identity provider names them. `app.grant` gives them roles."""
+    roles: tuple[str, ...] = ()
+    """The roles that its credential carries, in addition to those that the app grants."""
+
+    @property
+    def identity(self) -> tuple[str, str, str]:
+        """What tells it from all others, and stays the same when its groups or roles change."""
+        return self.kind, self.name, self.tenant
+
+    def __str__(self) -> str:
+        return f"{self.kind}:{self.name}" if self.name else self.kind
+
+
+class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """What travels with a call besides its arguments and its deadline."""
+
+    traceparent: str | None = None
+    """W3C trace context, version 00."""
+
+    idempotency_key: str | None = None
+
+    causal: bytes | None = None
+    """The session's causal context, opaque to the wire."""
+
+    retry: int = 0
+    """How many attempts were made before this one."""
+
+    principal: Principal | None = None
+    """Who the call is made for; None for the app itself."""
+
+    tracestate: str | None = None
+    """What tracing vendors add to `traceparent`."""
+
+    request_id: str | None = None
+    """The `X-Request-Id` of the HTTP request that led to the call, if it had one."""
+
+    message: str | None = None
+    """Identifies a message to an actor, in all attempts to deliver it."""
+
+    callers: tuple[str, ...] = ()
+    """The turns of actors that wait for this call, outermost first."""
+
+    wants_causal: bool = False
+    """Whether the answer should carry the causal context back. Older nodes do not pass this field on."""
+
+
+class Call(msgspec.Struct, eq=False):
+    """The call that the running code serves, or the root call of a node or of a connection.
+
+    `deadline` is an absolute time of the event loop's clock in seconds, or None for no deadline.
+    """
+
+    node: str
+    bindings: Mapping[object, Any]
+    deadline: float | None = None
+    metadata: Metadata | None = None
+    key: str | None = None
+    """The idempotency key of the calls that the running code makes; that of its own is in `metadata`."""
+    acted: bool = False
+    """Whether the running code has changed something through a handle, or may have: then an error that it
+    lets through does not say that the whole call had no effect."""
+    execution: Any = None
+    """The `coterie.kernel.Execution` that the running code belongs to, if its effects are to happen once."""
+    span: Any = None
+    """The `coterie.kernel.telemetry.tracing.Span` that the running code belongs to; None if it is not traced."""
+    session: Any = None
+    """The causal `coterie.Session` that the running code belongs to; None in apps without causal maps."""
+
+    @property
+    def principal(self) -> Principal | None:
+        """Who the call is made for; None for the app itself."""
+        return None if self.metadata is None else self.metadata.principal
+
+    def __repr__(self) -> str:
+        return f"Call(node={self.node!r}, deadline={self.deadline!r}, metadata={self.metadata!r})"
+
+
+CURRENT: ContextVar[Call] = ContextVar("coterie_call")
+
+
+_NOWHERE = Call("", {})
+
+
+def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, Token[Call]]:
+    """Begin a part of the running code that has another deadline or another key. `leave` ends it."""
+    here = CURRENT.get(_NOWHERE)
+    until = here.deadline if deadline is None else deadline
+    inner = Call(
+        here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.span,
+        here.session,
+    )  # fmt: skip
+    return inner, CURRENT.set(inner)
+
+
+def leave(inner: Call, token: Token[Call]) -> None:
+    """End what `enter` has begun. If the inner call has acted, so has the one around it."""
+    CURRENT.reset(token)
+    outer = CURRENT.get(None)
+    if inner.acted and outer is not None:
+        outer.acted = True
+
+
+def current() -> Call:
+    """Return the call that the running code serves; raise `NotRunning` outside of any node."""
+    try:
+        return CURRENT.get()
+    except LookupError:
+        raise NotRunning(
+            "this handle was used outside of a running node",
+            hint="call it from a service, or inside `async with app.connect():`",
+        ) from None
+
+
+def save_session() -> str:
+    """Return the causal context of the running code, to store with what it causes. Empty if it has none."""
+    session = CURRENT.get(_NOWHERE).session
+    return "" if session is None else str(session.save())
+
+
+def load_session(saved: str) -> None:
+    """Let the running code depend on a context that `save_session` has returned."""
+    if saved and (session := CURRENT.get(_NOWHERE).session) is not None:
+        session.load(saved)
+
+
+class TraceIds(NamedTuple):
+    """What ties a log line or a measurement to a trace."""
+
+    trace_id: str
+    """32 hexadecimal digits."""
+    span_id: str
+    """16 hexadecimal digits."""
+    sampled: bool
+    """Whether the spans of the trace are recorded."""
+    request_id: str
+    """The `X-Request-Id` of the HTTP request, or else the trace id."""
+
+
+def trace_ids(call: Call | None = None) -> TraceIds | None:
+    """Return the ids of the trace that `call` belongs to, by default the current call, or None."""
+    call = call or CURRENT.get(_NOWHERE)
+    span, metadata = call.span, call.metadata
+    request_id = None if metadata is None else metadata.request_id
+    if span is not None and span.trace_id:
+        return TraceIds(span.trace_id, span.span_id, span.sampled, request_id or span.trace_id)
+    if metadata is None or not (parent := metadata.traceparent):
+        return None
+    return TraceIds(parent[3:35], parent[36:52], False, request_id or parent[3:35])
+
+
+def note_failure(error: BaseException) -> None:
+    """Note that the running code has acted, unless `error` says that what failed certainly did nothing."""
+    if not isinstance(error, CoterieError) or error.outcome is not Outcome.NOT_APPLIED:
+        current().acted = True

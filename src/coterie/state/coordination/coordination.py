@@ -1,0 +1,168 @@
+"""`Coordination`: the locks, elections and the like of one node, and which of its tasks holds which."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from contextlib import AsyncExitStack
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
+
+from ...errors import InvalidArgument, NotRunning
+from ...kernel import Operations, Requirement, Retention
+from ...kernel.execution import Payloads
+from ...ports.clock import Clock
+from ...ports.context import current
+from ...ports.entropy import Entropy
+from ...ports.store import Store
+from .lease import Lease
+from .queueing import Queues, QueueSpec, held
+
+__all__ = ["DEFAULT_WAIT_S", "JOURNAL_S", "NEEDS", "Coordination", "bound", "wait_until"]
+
+NEEDS = Requirement(what="coordination (locks, elections, schedules, configurations)", several_keys=True)
+"""What every part of this block needs of the engine."""
+
+JOURNAL_S = 7 * 86400.0
+"""How long the journal of a scheduled run is kept."""
+DEFAULT_WAIT_S = 30.0
+"""How long to wait for a lock, in seconds, unless the program says otherwise."""
+
+
+class Coordination:
+    """What every handle of this block finds on the node that it is used on.
+
+    What a node held is free `lease_s` seconds after its death. At most `most_waiting` requests may be in the
+    queue of one lock.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        app: str,
+        *,
+        clock: Clock,
+        entropy: Entropy,
+        node: str,
+        lease_s: float = 3.0,
+        most_waiting: int = 1000,
+        operations: Operations | None = None,
+        results: Payloads | None = None,
+    ) -> None:
+        self.results: Payloads | None = results
+        self.store = store
+        self.app = app
+        self.clock = clock
+        self.entropy = entropy
+        self.node = node
+        self.operations: Operations = operations or Operations()
+        self.queues: Queues = Queues(
+            store,
+            f"{app}/lock/",
+            clock=clock,
+            entropy=entropy,
+            node=node,
+            lease_s=lease_s,
+            most_waiting=most_waiting,
+        )
+        self.retention: Retention = Retention(store, JOURNAL_S)
+        """Records what scheduled runs have changed, so that other nodes can resume them."""
+        self.numbers: OrderedDict[tuple[str, int], Any] = OrderedDict()
+        """The numbers that this node has taken from each sequence, by its key and the size of its blocks."""
+        self._id = entropy.identifier()[-6:].lower()
+        self._owners = 0
+        self._tasks: WeakKeyDictionary[asyncio.Task[object], _Owner] = WeakKeyDictionary()
+
+    async def acquire(self, spec: QueueSpec, wait_s: float | None = DEFAULT_WAIT_S) -> Lease:
+        """Wait for a lock, within the call's deadline and `wait_s`, and return the lease.
+
+        Raises `InvalidArgument` if this task holds the lock already: it would wait for itself.
+        """
+        owner = self._owner()
+        owner.leases = [(other, lease) for other, lease in owner.leases if not lease.over]
+        same = sum(other.path == spec.path and not lease.lost for other, lease in owner.leases)
+        if same >= spec.places:
+            raise InvalidArgument(
+                f"this task holds {spec} already, so it would wait for itself",
+                hint="no lock can be taken twice: pass the lease on to what needs it",
+            )
+        request = spec
+        if wait_s == 0:  # Do not wait for other holders, but give the Store time to answer.
+            request, wait_s = replace(spec, waits=False), DEFAULT_WAIT_S
+        with self.operations.begin("acquire", spec.path, spec) as operation:
+            operation.result = lease = await self.queues.acquire(
+                request, until=wait_until(wait_s), owner=owner.name
+            )
+        owner.leases.append((spec, lease))
+        return lease
+
+    async def enter(self, spec: QueueSpec, wait_s: float | None) -> Lease:
+        """Wait for a lock for the body of an `async with` in this task; `leave` ends the body."""
+        lease = await self.acquire(spec, wait_s)
+        body = AsyncExitStack()
+        await body.enter_async_context(held(self.queues, spec, lease))
+        self._owner().bodies.append((spec, body))
+        return lease
+
+    def leave(self, spec: QueueSpec) -> AsyncExitStack:
+        """Return the innermost body of this task that holds the lock."""
+        bodies = self._owner().bodies
+        for index in range(len(bodies) - 1, -1, -1):
+            if bodies[index][0] == spec:
+                return bodies.pop(index)[1]
+        raise InvalidArgument(f"this task does not hold {spec}")
+
+    async def release(self) -> None:
+        """Give back everything that this node holds, so that nobody has to wait for a lease to expire."""
+        await self.queues.sessions.release()
+
+    async def close(self) -> None:
+        """Stop without a word to the Store, as a crash would. Idempotent."""
+        await self.queues.sessions.close()
+
+    def _owner(self) -> _Owner:
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - coroutines run in tasks
+        owner = self._tasks.get(task)
+        if owner is None:
+            self._owners += 1
+            owner = self._tasks[task] = _Owner(f"{self.node}:{self._id}:{self._owners}")
+        return owner
+
+
+class _Owner:
+    """A task, and what it holds."""
+
+    __slots__ = ("bodies", "leases", "name")
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.leases: list[tuple[QueueSpec, Lease]] = []
+        self.bodies: list[tuple[QueueSpec, AsyncExitStack]] = []
+
+
+def bound() -> Coordination:
+    """Return the `Coordination` of the node on which the running code runs.
+
+    Raises `Unsupported` if the engine's reads may be stale, or its commits torn.
+    """
+    try:
+        found: Coordination = current().bindings[Coordination]
+    except KeyError:
+        raise NotRunning("no node runs here that could coordinate with others") from None
+    NEEDS.check(found.store.guarantees)
+    return found
+
+
+def wait_until(wait_s: float | None) -> float | None:
+    """Return until when the running call may wait, as a time of the loop's clock: None for any time.
+
+    That is its deadline, or `wait_s` from now if that is sooner.
+    """
+    deadline = current().deadline
+    if wait_s is None:
+        return deadline
+    until = asyncio.get_running_loop().time() + wait_s
+    return until if deadline is None else min(until, deadline)

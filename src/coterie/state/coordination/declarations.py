@@ -1,0 +1,150 @@
+"""How an app declares locks, leaders, schedules and configurations."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, TypeVar
+
+from ...kernel.declarations import Declarations, checked_function, checked_name
+from ...work.schedules.cron import Cron, Every, Schedule
+from ...work.schedules.machine import JobPolicy
+from ...work.schedules.schedule import Job
+from .barrier import Barrier
+from .election import Election
+from .leaders import LeaderFunction
+from .lease import Lease
+from .locks import Lock, Lockable, ReadWriteLock, Semaphore
+from .sequence import Sequence
+from .settings import Settings
+
+__all__ = ["CoordinationDeclarations"]
+
+D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
+L = TypeVar("L", bound="Lockable | ReadWriteLock")
+M = TypeVar("M")
+
+_MOST_LOCKS = 1000
+"""A program may make up names of locks while it runs."""
+
+
+class CoordinationDeclarations(Declarations):
+    """The methods of an app for work that nodes must not do at the same time, or only once."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.locks: dict[str, Lockable | ReadWriteLock] = {}
+        """The first locks that the program has named, by kind and name, to compare versions of it."""
+
+    @property
+    def leaders(self) -> Mapping[str, LeaderFunction]:
+        """The functions of leaders, by the name of the election."""
+        return self.declared(LeaderFunction)
+
+    @property
+    def jobs(self) -> Mapping[str, Job]:
+        """The scheduled functions, by name."""
+        return self.declared(Job)
+
+    @property
+    def configs(self) -> Mapping[str, Settings[Any]]:
+        """The shared configurations, by name."""
+        return self.declared(Settings)
+
+    def lock(self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False) -> Lock:
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`.
+
+        With `per_tenant`, each tenant has its own lock of that name, and code without a tenant gets
+        `PermissionDenied`. The same goes for the other locks, barriers, elections and sequences.
+        """
+        return self._named("lock", Lock(name, wait_s=wait_s, per_tenant=per_tenant))
+
+    def read_write_lock(
+        self, name: str, *, wait_s: float | None = 30.0, per_tenant: bool = False
+    ) -> ReadWriteLock:
+        """Return the lock `name` that many hold for reading, or one for writing. See `ReadWriteLock`."""
+        return self._named("read-write lock", ReadWriteLock(name, wait_s=wait_s, per_tenant=per_tenant))
+
+    def semaphore(
+        self, name: str, places: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
+    ) -> Semaphore:
+        """Return the lock `name` that up to `places` hold at once. See `Semaphore`."""
+        return self._named("semaphore", Semaphore(name, places, wait_s=wait_s, per_tenant=per_tenant))
+
+    def barrier(
+        self, name: str, parties: int, *, wait_s: float | None = 30.0, per_tenant: bool = False
+    ) -> Barrier:
+        """Return the point `name` that `parties` tasks pass together: `await barrier.wait()`."""
+        return Barrier(name, parties, wait_s=wait_s, per_tenant=per_tenant)
+
+    def election(self, name: str, *, wait_s: float | None = None, per_tenant: bool = False) -> Election:
+        """Return the election `name`: `async with election as lease:` waits until this task leads."""
+        return self._named("election", Election(name, wait_s=wait_s, per_tenant=per_tenant))
+
+    def sequence(self, name: str, *, block: int = 100, per_tenant: bool = False) -> Sequence:
+        """Return the sequence `name` of unique numbers: `await sequence.next()`. See `Sequence`."""
+        return Sequence(name, block=block, per_tenant=per_tenant)
+
+    def _named(self, kind: str, lock: L) -> L:
+        if len(self.locks) < _MOST_LOCKS:
+            self.locks[f"{'per-tenant ' if lock.per_tenant else ''}{kind} {lock.name!r}"] = lock
+        return lock
+
+    def leader(self, name: str) -> Callable[[D], D]:
+        """Declare an `async def f(lease)` that runs on one node only: the one that leads the election `name`.
+
+        The function is cancelled when the lease is lost or the node drains. When it returns, the node keeps
+        leading and does not run it again. When it raises, another node may lead.
+        """
+        checked_name("a leader", name)
+
+        def declare(function: D) -> D:
+            checked_function(f"the leader {name!r}", function, "lease")
+            self.declare("leader", LeaderFunction(name, function))
+            return function
+
+        return declare
+
+    def every(
+        self, seconds: float, *, name: str | None = None, policy: JobPolicy | None = None
+    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
+        """Run an `async def f()` or `f(tick)` every `seconds`, once in the whole cluster.
+
+        The ticks are the multiples of `seconds` since 1970, so that all nodes mean the same moments.
+        `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
+        node dies; by default `JobPolicy()`.
+        """
+        return self._scheduled(Every(seconds), name, policy or JobPolicy(grace_s=min(60.0, seconds)))
+
+    def cron(
+        self, expression: str, *, tz: str = "UTC", name: str | None = None, policy: JobPolicy | None = None
+    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
+        """Run an `async def f()` or `f(tick)` at the times of a cron expression in the time zone `tz`.
+
+        Otherwise as `every`. `coterie.work.schedules.cron` has the syntax, and what happens when clocks change.
+        """
+        return self._scheduled(Cron(expression, tz), name, policy or JobPolicy())
+
+    def _scheduled(
+        self, schedule: Schedule, name: str | None, policy: JobPolicy
+    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
+        def declare(function: Callable[..., Awaitable[object]]) -> Job:
+            checked_function("what runs on a schedule", function)
+            job = Job(name or str(getattr(function, "__name__", "")), function, schedule, policy)
+            return self.declare("scheduled function", job)
+
+        return declare
+
+    def config(
+        self,
+        model: type[M],
+        *,
+        name: str | None = None,
+        validate: Callable[[M], None] | None = None,
+        keep: int = 50,
+    ) -> Settings[M]:
+        """Declare a configuration of type `model` that all nodes share. See `Settings`.
+
+        `validate` raises `ValueError` for a value that makes no sense. The newest `keep` versions can be read
+        again and rolled back to.
+        """
+        return self.declare("configuration", Settings(model, name=name, validate=validate, keep=keep))

@@ -1,0 +1,32 @@
+"""`@app.leader`: functions that run on the node that leads an election, and on no other."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from ...kernel import Operations
+from .election import Election
+from .lease import Lease
+
+__all__ = ["LeaderFunction"]
+
+_log = logging.getLogger("coterie.coordination")
+
+
+class LeaderFunction(msgspec.Struct, frozen=True, eq=False):
+    """A coroutine function for the leader of the election `name`."""
+
+    name: str
+    function: Callable[[Lease], Awaitable[object]]
+
+    async def run(self, operations: Operations) -> None:
+        """Become a candidate, and call the function when this node leads. Ends by an error only."""
+        async with Election(self.name) as lease:
+            _log.info("this node leads %r with the token %d", self.name, lease.token)
+            with operations.begin("lead", self.name, lease):
+                await self.function(lease)
+            # The work is done. The node keeps leading, so that no other one does it again.
+            await lease.wait_lost()

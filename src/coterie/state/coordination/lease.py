@@ -1,0 +1,90 @@
+"""`Lease`: what the holder of a lock is given."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from ...ports.store import Check, Fence
+from .session import Session
+
+__all__ = ["Lease"]
+
+
+class Lease:
+    """The right to a lock, for as long as `lost` is false.
+
+    No look at a clock makes an action safe: the process may be paused right after it. So let the Store
+    decide: `put(..., fence=lease)` is refused as soon as the lease is over or a later token was seen.
+    """
+
+    def __init__(
+        self, name: str, session: Session, key: str, token: int, *, fence: str | None, behind: int = 0
+    ) -> None:
+        self.name: str = name
+        self.token: int = token
+        """The fencing token. Of two leases of one name, the later one has the greater token."""
+        self.behind: int = behind
+        """How many waited for the lock when it was taken."""
+        self.reason: str = ""
+        """Why the lease was lost."""
+        self.over: bool = False
+        """Whether the lease was given back."""
+        self._session = session
+        self._key = key
+        self._fence = fence
+        self._ended = asyncio.Event()
+        self._on_lost: list[Callable[[], None]] = []
+
+    def __repr__(self) -> str:
+        state = "over" if self.over else f"lost: {self.reason}" if self.lost else "held"
+        return f"Lease({self.name!r}, token={self.token}, {state})"
+
+    @property
+    def lost(self) -> bool:
+        """Whether somebody else may hold the lock by now: the lease was lost, or given back."""
+        return self._ended.is_set() or not self._session.valid
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """The check that only the holder's commits pass: its entry in the queue is still there."""
+        return (Check(self._key, self.token),)
+
+    @property
+    def fences(self) -> tuple[Fence, ...]:
+        """The fence that a commit must pass. Once it has, no earlier holder can pass it."""
+        return (Fence(self._fence, self.token),) if self._fence is not None else ()
+
+    async def wait_lost(self) -> str:
+        """Wait until the lease is lost or given back, and return `reason`."""
+        await self._ended.wait()
+        return self.reason
+
+    def when_lost(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the lease is lost, but not when it is given back."""
+        self._on_lost.append(callback)
+
+    # What follows is for the code that has made this lease.
+
+    @property
+    def session(self) -> Session:
+        return self._session
+
+    @property
+    def key(self) -> str:
+        """The key of the entry that stands for this lease."""
+        return self._key
+
+    def lose(self, reason: str) -> None:
+        """Note that somebody else may hold the lock now."""
+        if not self._ended.is_set():
+            self.reason = reason
+            self._ended.set()
+            for callback in self._on_lost:
+                callback()
+
+    def end(self) -> None:
+        """Note that the lease is being given back."""
+        self.over = True
+        self._on_lost.clear()
+        self._ended.set()

@@ -1,0 +1,121 @@
+"""Locks, read-write locks and semaphores: fenced, fair, and with bounded waits."""
+
+from __future__ import annotations
+
+from types import TracebackType
+
+import msgspec
+
+from ...errors import InvalidArgument
+from .coordination import DEFAULT_WAIT_S, bound
+from .lease import Lease
+from .lock_machine import Mode
+from .names import checked_name, scoped
+from .queueing import QueueSpec
+
+__all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
+
+_MOST_PLACES = 500
+
+
+class Lockable:
+    """A lock that is held by `async with`, whose body is cancelled when the lease is lost."""
+
+    def __init__(self, spec: QueueSpec, wait_s: float | None, *, per_tenant: bool = False) -> None:
+        if wait_s is not None and not wait_s >= 0:
+            raise InvalidArgument(f"wait_s must be at least 0, or None for any time, not {wait_s}")
+        self.per_tenant: bool = per_tenant
+        self._declared = spec
+        self._wait_s = wait_s
+
+    @property
+    def name(self) -> str:
+        return self._declared.name
+
+    @property
+    def _spec(self) -> QueueSpec:
+        """The queue that the calling code uses."""
+        if not self.per_tenant:
+            return self._declared
+        kind, name = scoped(self._declared.kind, self.name, per_tenant=True)
+        return msgspec.structs.replace(self._declared, kind=kind, name=name)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    async def __aenter__(self) -> Lease:
+        return await bound().enter(self._spec, self._wait_s)
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        await bound().leave(self._spec).__aexit__(exc_type, exc, tb)
+
+    async def acquire(self) -> Lease:
+        """Wait for the lock and return the lease, to be given back with `release(lease)`.
+
+        Raises as `async with` does. Nothing is cancelled when the lease is lost: look at `lease.lost`.
+        """
+        return await bound().acquire(self._spec, self._wait_s)
+
+    async def release(self, lease: Lease) -> None:
+        """Give back what `acquire` returned. Does nothing if the lease is over."""
+        await bound().queues.release(self._spec, lease)
+
+
+class Lock(Lockable):
+    """A lock that one task in the cluster holds at a time. Waiters get it in the order of their requests.
+
+        async with app.lock("restock") as lease:
+            await stock.put("tea", 10, fence=lease)
+
+    Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds
+    (None: any time; 0: only if it is free now). If the lease is lost, the body is cancelled and `LeaseLost`
+    raised after it. A task that holds the lock and asks for it again gets `InvalidArgument`.
+
+    Not promised: that nobody else holds the lock while the body runs. A process can be paused until its lease
+    has expired; only `fence=lease` keeps it from writing after that.
+    """
+
+    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False) -> None:
+        super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s, per_tenant=per_tenant)
+
+
+class ReadWriteLock:
+    """A lock that many hold for reading, or one for writing.
+
+    A reader waits for the writers that asked before it, a writer for everybody who did. So a steady stream of
+    readers does not keep a writer away. A reader cannot become a writer without giving the lock back.
+    """
+
+    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False) -> None:
+        self.name: str = checked_name("a read-write lock", name)
+        self.per_tenant: bool = per_tenant
+        self.read: Lockable = Lockable(
+            QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s, per_tenant=per_tenant
+        )
+        """`async with lock.read as lease:`, together with other readers."""
+        self.write: Lockable = Lockable(
+            QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s, per_tenant=per_tenant
+        )
+        """`async with lock.write as lease:`, alone."""
+
+    def __repr__(self) -> str:
+        return f"ReadWriteLock({self.name!r})"
+
+
+class Semaphore(Lockable):
+    """A lock that up to `places` tasks in the cluster hold at once.
+
+    Its leases have no fence, since a later holder does not end the right of an earlier one: a write with
+    `fence=lease` is refused only once that lease itself is over.
+    """
+
+    def __init__(
+        self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False
+    ) -> None:
+        if type(places) is not int or not 1 <= places <= _MOST_PLACES:
+            raise InvalidArgument(f"a semaphore has 1 to {_MOST_PLACES} places, not {places!r}")
+        self.places: int = places
+        spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
+        super().__init__(spec, wait_s, per_tenant=per_tenant)

@@ -1,0 +1,325 @@
+"""The queues of locks in the Store: entering one, waiting for the lock, and giving it back.
+
+`lock_machine.decide` says who holds a lock; this module reads and writes the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+
+import msgspec
+
+from ...calls.resilience.stepping import within
+from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Overloaded, Unavailable
+from ...kernel.names import quoted
+from ...kernel.telemetry.tracing import Span
+from ...ports.background import backoff_s
+from ...ports.clock import Clock
+from ...ports.context import CURRENT
+from ...ports.entropy import Entropy
+from ...ports.store import ABSENT, Check, Commit, Put, Store
+from .lease import Lease
+from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
+from .session import Session, Sessions
+
+__all__ = ["QueueSpec", "Queues", "held"]
+
+_log = logging.getLogger("coterie.coordination")
+_encode = msgspec.msgpack.Encoder().encode
+_PAGE = 10_000
+"""The largest page of a scan. No queue is meant to be as long."""
+
+
+class QueueSpec(msgspec.Struct, frozen=True):
+    """Which lock is wanted, and how."""
+
+    kind: str
+    name: str
+    mode: Mode = Mode.EXCLUSIVE
+    places: int = 1
+    mixed: bool = False
+    """Whether requests for this lock may differ in their mode, so that several may hold it at once."""
+    waits: bool = True
+    """Whether the request waits for those ahead of it. Otherwise it takes only a free lock."""
+
+    @property
+    def path(self) -> str:
+        """What the keys of the queue begin with, after the prefix of all queues."""
+        return f"{self.kind}/{quoted(self.name)}"
+
+    @property
+    def one_holder(self) -> bool:
+        """Whether the lock never has two holders."""
+        return self.places == 1 and not self.mixed
+
+    @property
+    def fenced(self) -> bool:
+        """Whether a later holder ends the right of an earlier one."""
+        return self.places == 1 and self.mode is Mode.EXCLUSIVE
+
+    def __str__(self) -> str:
+        return f"the {self.kind} {self.name!r}"
+
+
+class Queues:
+    """All queues as one node sees them.
+
+    Each entry is written together with a key called `tail`. The Store orders commits that share a key, so the
+    versions of the entries are the order of the queue. A holder that finds nobody behind it deletes the tail.
+    So if a lock never has two holders, no tail means that the queue is empty, and one commit takes the lock.
+    A holder that dies leaves the tail behind, which costs the next one a scan.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        prefix: str,
+        *,
+        clock: Clock,
+        entropy: Entropy,
+        node: str,
+        lease_s: float,
+        most_waiting: int,
+    ) -> None:
+        self.store = store
+        self.prefix = prefix
+        self.sessions: Sessions = Sessions(store, clock, entropy, lease_s)
+        self._clock = clock
+        self._entropy = entropy
+        self._node = node
+        self._most_waiting = most_waiting
+        self._busy: Counter[str] = Counter()
+        """By queue, how many requests this node has in it: a lock that the node itself wants is not free."""
+
+    async def acquire(self, spec: QueueSpec, *, until: float | None, owner: str = "") -> Lease:
+        """Wait for the lock and return the lease.
+
+        Raises `DeadlineExceeded` at `until`, a time of the loop's clock, and `Unavailable` if the Store does
+        not answer at first. Once the request is in the queue, failures of the Store are waited out.
+        """
+        self._busy[spec.path] += 1
+        try:
+            return await within(self._acquire(spec, owner), until, lambda: _not_free(spec))
+        finally:
+            self._busy[spec.path] -= 1
+            if not self._busy[spec.path]:
+                del self._busy[spec.path]
+
+    async def release(self, spec: QueueSpec, lease: Lease) -> None:
+        """Give the lease back, later if the Store does not answer now. Does nothing if it is over."""
+        if lease.over:
+            return
+        session, key, lost = lease.session, lease.key, bool(lease.reason)
+        lease.end()
+        session.detach(key)
+        if lost or session.ended:
+            return  # The entry is gone, or vanishes with the session's lease.
+        try:
+            if lease.behind or not await self._leave_empty(spec, lease):
+                await self.store.commit(Commit((), (key,)))
+        except Unavailable:
+            session.delete(key)
+        except asyncio.CancelledError:
+            session.delete(key)
+            raise
+
+    async def _leave_empty(self, spec: QueueSpec, lease: Lease) -> bool:
+        """Delete the entry and the tail, if nobody is behind."""
+        tail = self._tail(spec)
+        checks = (Check(tail, lease.token), Check(lease.key, lease.token))
+        try:
+            await self.store.commit(Commit((), (lease.key, tail), checks))
+        except Conflict:
+            return False
+        return True
+
+    async def requests(self, spec: QueueSpec) -> list[Queued]:
+        """Return the queue as it is now. Raises `Overloaded` when it is far longer than allowed."""
+        prefix = self.entries(spec)
+        page = await self.store.scan(prefix, limit=_PAGE)
+        if page.more:
+            raise self._overloaded(spec)
+        return [read_request(each.key[len(prefix) :], each.version, each.value) for each in page.entries]
+
+    async def _acquire(self, spec: QueueSpec, owner: str) -> Lease:
+        while True:
+            lease = await self._attempt(spec, owner)
+            if lease is not None:
+                return lease
+
+    async def _attempt(self, spec: QueueSpec, owner: str) -> Lease | None:
+        """Enter the queue and wait for the lock. Return None if the session was lost meanwhile."""
+        session = await self.sessions.current()
+        id_ = self._entropy.identifier()
+        key = self.entries(spec) + id_
+        try:
+            version, free = await self._enter(session, spec, key, owner)
+        except LeaseLost:
+            return None
+        try:
+            granted = Granted(0) if free else await session.guard(key, self._wait_granted(spec, id_))
+        except BaseException as error:
+            session.delete(key)
+            if isinstance(error, LeaseLost) and not session.valid:
+                return None
+            raise
+        if not session.valid:
+            session.delete(key)
+            return None
+        fence = self.prefix + spec.path if spec.fenced else None
+        lease = Lease(spec.name, session, key, version, fence=fence, behind=granted.behind)
+        session.attach(key, lease.lose, version)
+        return lease
+
+    async def _enter(self, session: Session, spec: QueueSpec, key: str, owner: str) -> tuple[int, bool]:
+        """Write the entry; return its version, and whether the queue was certainly empty."""
+        task = asyncio.current_task()
+        request = Request(
+            mode=spec.mode,
+            places=spec.places,
+            node=self._node,
+            owner=owner,
+            task="" if task is None else task.get_name(),
+            since=self._clock.time(),
+            traceparent=span.context.traceparent if (span := _sampled_span()) else "",
+        )
+        tail = self._tail(spec)
+        puts = (Put(key, _encode(request), session.lease), Put(tail, b""))
+        if spec.one_holder and self._busy[spec.path] == 1:
+            try:
+                return await session.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
+            except Conflict:
+                pass
+        return await session.commit(key, Commit(puts)), False
+
+    async def _wait_granted(self, spec: QueueSpec, id_: str) -> Granted:
+        """Return when the request holds the lock; raise `LeaseLost` if it is not in the queue any more."""
+        failures = 0
+        while True:
+            try:
+                queue = await self._checked_requests(spec, id_)
+                state = decide(queue, id_)
+                if isinstance(state, Granted):
+                    return state
+                if isinstance(state, Removed):
+                    raise LeaseLost(f"the place in the queue of {spec} was released by force")
+                if not spec.waits:
+                    raise _not_free(spec)
+                if span := _sampled_span():
+                    for holder in sorted(queue, key=lambda each: each.version)[: spec.places]:
+                        span.link(holder.request.traceparent)
+                await self._wait_change(spec, state.ahead, id_)
+                failures = 0
+            except Unavailable as error:
+                failures += 1
+                _log.warning("waiting for %s, but the store does not answer: %s", spec, error)
+                pause_s = backoff_s(failures, first_s=0.02, longest_s=1.0)
+                await asyncio.sleep(pause_s * self._entropy.random())
+
+    def _overloaded(self, spec: QueueSpec) -> Overloaded:
+        return Overloaded(
+            f"more than {self._most_waiting} hold and wait for {spec}",
+            hint="spread the work over several locks",
+        )
+
+    async def _checked_requests(self, spec: QueueSpec, id_: str) -> list[Queued]:
+        """Return the queue; raise `Overloaded` if the request `id_` is too far behind in it."""
+        requests = await self.requests(spec)
+        # Those in front stay, however many come after them.
+        too_late = sorted(requests, key=lambda each: each.version)[self._most_waiting :]
+        if any(each.id == id_ for each in too_late):
+            raise self._overloaded(spec)
+        for request in (each.request for each in requests):
+            if request.places != spec.places:
+                raise InvalidArgument(
+                    f"{spec} has {spec.places} places here, but {request.places} at {request.node}",
+                    hint="declare it with the same number everywhere",
+                )
+        return requests
+
+    async def _wait_change(self, spec: QueueSpec, ahead: str | None, id_: str) -> None:
+        """Return when the request `ahead` is gone or, if it is None, when `id_` need not wait any more."""
+        prefix = self.entries(spec)
+        queue: dict[str, Queued] = {}
+
+        def is_over() -> bool:
+            if ahead is not None:
+                return ahead not in queue
+            return not isinstance(decide(queue.values(), id_), Waiting)
+
+        async with aclosing(self.store.watch(prefix + (ahead or ""))) as batches:
+            async for batch in batches:
+                apply_batch(queue, batch, prefix)
+                if is_over():
+                    return
+
+    def entries(self, spec: QueueSpec) -> str:
+        """Return what the keys of a queue's entries begin with."""
+        return f"{self.prefix}{spec.path}/q/"
+
+    def _tail(self, spec: QueueSpec) -> str:
+        return f"{self.prefix}{spec.path}/tail"
+
+
+def _sampled_span() -> Span | None:
+    call = CURRENT.get(None)
+    return call.span if call and call.span and call.span.trace_id and call.span.sampled else None
+
+
+def _not_free(spec: QueueSpec) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"{spec} was not free in time",
+        hint="allow more time with wait_s=, or look who holds it: coterie locks",
+        outcome=Outcome.NOT_APPLIED,
+    )
+
+
+@asynccontextmanager
+async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[Lease]:
+    """Run the body under `lease`, cancel it when the lease is lost, and give the lease back at the end.
+
+    Raises `LeaseLost` (outcome unknown) if the lease was lost before the body ended.
+    """
+    task = asyncio.current_task()
+    assert task is not None  # noqa: S101 - an asynchronous context runs in a task
+    before = task.cancelling()
+    cancelled = False
+
+    def cancel() -> None:
+        nonlocal cancelled
+        cancelled = True
+        task.cancel(f"{spec} was lost")
+
+    lease.when_lost(cancel)
+    try:
+        try:
+            yield lease
+        except asyncio.CancelledError as error:
+            if not cancelled or task.cancelling() > before + 1:
+                raise  # Somebody else cancels the task as well.
+            raise _lost(spec, lease) from error
+        if lease.lost and not lease.over:
+            if cancelled:
+                # The body ended before the cancellation reached it. Take it here, before it hits later code.
+                try:
+                    await asyncio.sleep(0)
+                except asyncio.CancelledError:
+                    if task.cancelling() > before + 1:
+                        raise
+            raise _lost(spec, lease)
+    finally:
+        if cancelled:
+            task.uncancel()
+        await queues.release(spec, lease)
+
+
+def _lost(spec: QueueSpec, lease: Lease) -> LeaseLost:
+    return LeaseLost(
+        f"{spec} was lost while its body ran: {lease.reason or 'its lease is not certain any more'}",
+        hint="what it wrote with fence=lease is safe; look what was done, and take the lock again",
+        outcome=Outcome.UNKNOWN,
+    )

@@ -1,0 +1,247 @@
+"""A node's lease for all that it holds and waits for.
+
+One lease serves all locks of a node, so a free lock costs one commit. It is granted when the node first asks
+for a lock, and given back when the node has held nothing for a while.
+
+A commit without an answer may still reach the Store later, so looking whether its entry is there proves
+nothing. The session therefore uses its lease for nothing new, and revokes it as soon as it holds nothing else
+under it: from then on the Store refuses the commit. Until then the session looks for the entry at each
+renewal and deletes it, since it would hold up a lock that nobody uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+
+from ...errors import Conflict, CoterieError, LeaseLost, NotRunning, Outcome, outcome_of
+from ...kernel import StoreLease
+from ...ports.background import Background, wait_at_most
+from ...ports.clock import Clock
+from ...ports.entropy import Entropy
+from ...ports.store import Check, Commit, Store, version_of
+
+__all__ = ["Session", "Sessions"]
+
+T = TypeVar("T")
+
+_IDLE_RENEWALS = 10
+"""After this many renewals in a row with nothing held, a session gives its lease back."""
+_MOST_KEYS = 100
+"""How many keys one commit names."""
+
+
+class _Member(msgspec.Struct, frozen=True):
+    on_lost: Callable[[str], None]
+    version: int | None
+    """Of the entry, if the session is to look whether somebody has deleted it."""
+
+
+class Session:
+    """One lease, and the entries that live under it, each with a function to call when it is lost."""
+
+    def __init__(self, store: Store, lease: StoreLease) -> None:
+        self.lease: int = lease.id
+        self.usable: bool = True
+        """Whether new entries may be written under the lease."""
+        self.ended: bool = False
+        self.lost: int = 0
+        """How many entries were held or awaited when the session ended."""
+        self._store = store
+        self._lease = lease
+        self._members: dict[str, _Member] = {}
+        self._deleting: set[str] = set()
+        self._unconfirmed: set[str] = set()
+        """Keys of commits without an answer. Their entries may appear for as long as the lease lives."""
+        self._wake = asyncio.Event()
+        self._timer = self._expire_later()
+
+    @property
+    def valid(self) -> bool:
+        """Whether the lease certainly lives at this moment."""
+        return not self.ended and self._lease.valid
+
+    async def commit(self, key: str, commit: Commit) -> int:
+        """Make a commit that writes `key` under the lease, and return its version.
+
+        If the Store does not say whether it was applied, the session sees to it that the entry is deleted.
+        """
+        try:
+            return await self._store.commit(commit)
+        except LeaseLost:
+            self.lose("the Store has expired its lease")
+            raise
+        except BaseException as error:
+            if outcome_of(error) is Outcome.UNKNOWN:
+                self.usable = False
+                self._unconfirmed.add(key)
+                self._wake.set()
+            raise
+
+    def attach(self, key: str, on_lost: Callable[[str], None], version: int | None = None) -> None:
+        """Call `on_lost(reason)` if the lease is lost or, given its `version`, if the entry is deleted."""
+        if self.ended:
+            on_lost("its lease was lost")
+        else:
+            self._members[key] = _Member(on_lost, version)
+
+    async def guard(self, key: str, wait: Awaitable[T]) -> T:
+        """Return the result of `wait` for the entry `key`; raise `LeaseLost` as soon as the lease is lost."""
+        scope, loop = asyncio.timeout(None), asyncio.get_running_loop()
+        try:
+            async with scope:
+                self.attach(key, lambda _reason: scope.reschedule(loop.time()))
+                return await wait
+        except TimeoutError:
+            if self.ended:
+                raise LeaseLost("the lease was lost while waiting") from None
+            raise
+        finally:
+            self.detach(key)
+
+    def detach(self, key: str) -> None:
+        """Undo `attach`."""
+        self._members.pop(key, None)
+        if not self.usable and not self._members:
+            self._wake.set()
+
+    def delete(self, key: str) -> None:
+        """Detach the entry and delete it as soon as the Store answers."""
+        self.detach(key)
+        self._deleting.add(key)
+        self._wake.set()
+
+    def lose(self, reason: str) -> None:
+        """Stop using the lease, and tell everyone who holds something under it."""
+        if self.ended:
+            return
+        self.ended, self.usable = True, False
+        self._timer.cancel()
+        self._wake.set()
+        members, self._members = self._members, {}
+        self.lost = len(members)
+        for member in members.values():
+            member.on_lost(reason)
+
+    async def revoke(self) -> None:
+        """End the lease: all that was written under it is gone when this returns."""
+        await self._lease.revoke()
+
+    def _expire_later(self) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(self._lease.valid_for_s, self._expire)
+
+    def _expire(self) -> None:
+        if self.valid:
+            self._timer = self._expire_later()  # The lease was renewed since.
+        else:
+            self.lose("its lease could not be renewed in time")
+
+    async def keep(self) -> None:
+        """Renew the lease until it is lost or not needed any more; then revoke it."""
+        idle = 0
+        self._wake.set()  # After a failure there may be something to delete.
+        while not self.ended:
+            await wait_at_most(self._wake, self._lease.renewal_in_s)
+            self._wake.clear()
+            idle = 0 if self._members or self._deleting else idle + 1
+            if idle >= _IDLE_RENEWALS or not (self.usable or self._members):
+                self.lose("it is given back")
+            if self.ended:
+                break
+            try:
+                if not self._lease.renewal_in_s:
+                    await self._lease.renew()
+                    await self._look_for_deleted()
+                await self._delete()
+            except LeaseLost:
+                self.lose("the Store has expired its lease")
+        with suppress(CoterieError):  # Then it expires.
+            await self.revoke()
+
+    async def _look_for_deleted(self) -> None:
+        """Tell the holders of entries that somebody has deleted by force."""
+        checks = [
+            Check(key, member.version) for key, member in self._members.items() if member.version is not None
+        ]
+        for first in range(0, len(checks), _MOST_KEYS):
+            part = tuple(checks[first : first + _MOST_KEYS])
+            try:
+                await self._store.commit(Commit(checks=part))
+            except Conflict:
+                for key, version in ((check.key, check.version) for check in part):
+                    deleted = version_of(await self._store.get(key)) != version
+                    member = self._members.get(key)
+                    if deleted and member is not None and member.version == version:
+                        self.detach(key)
+                        member.on_lost("somebody released it by force")
+
+    async def _delete(self) -> None:
+        while self._deleting:
+            keys = tuple(sorted(self._deleting))[:_MOST_KEYS]
+            await self._store.commit(Commit((), keys))
+            self._deleting.difference_update(keys)
+        for key in sorted(self._unconfirmed):
+            entry = await self._store.get(key)
+            # An entry under another lease is that of a later attempt.
+            if entry is not None and entry.lease == self.lease:
+                with suppress(Conflict):
+                    await self._store.commit(Commit((), (key,), (Check(key, entry.version),)))
+
+
+class Sessions:
+    """The session for new entries, and older ones for as long as something is held under them."""
+
+    def __init__(self, store: Store, clock: Clock, entropy: Entropy, lease_s: float) -> None:
+        self._store = store
+        self._clock = clock
+        self._lease_s = lease_s
+        self._background = Background(entropy.random)
+        self._granting = asyncio.Lock()
+        self._all: list[Session] = []
+        self._lost = 0
+        self._closed = False
+
+    @property
+    def lost(self) -> int:
+        """How many entries were lost with their lease so far."""
+        return self._lost + sum(session.lost for session in self._all)
+
+    async def current(self) -> Session:
+        """Return the session to use now. Raises `Unavailable` when a lease is needed and not granted."""
+        async with self._granting:
+            self._check_open()
+            if self._all and self._all[-1].usable and self._all[-1].valid:
+                return self._all[-1]
+            self._lost = self.lost
+            self._all = [session for session in self._all if not session.ended]
+            lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
+            if self._closed:
+                with suppress(CoterieError):  # Then it expires.
+                    await lease.revoke()
+            self._check_open()
+            session = Session(self._store, lease)
+            self._all.append(session)
+            self._background.run("the lease of what this node holds", session.keep)
+            return session
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise NotRunning("this node is leaving; it takes no more locks")
+
+    async def release(self) -> None:
+        """Give everything back: what this node held is free when this returns."""
+        held = [session for session in self._all if not session.ended]
+        await self.close()
+        await asyncio.gather(*(session.revoke() for session in held))
+
+    async def close(self) -> None:
+        """Stop without a word to the Store, as a crash would. Idempotent."""
+        self._closed = True
+        sessions, self._all = self._all, []
+        for session in sessions:
+            session.lose("the node stops")
+        await self._background.stop()

@@ -1,0 +1,147 @@
+"""Causal maps: an operation runs on a replica that has all that its session depends on.
+
+All causal maps share one log, which replicas apply in causal order. So each replica is causally consistent by
+itself, and only a session that moves between replicas has to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from ...errors import NotHereYet
+from ...kernel.sessions.session import Dependency, Session, open_session
+from ...ports.background import backoff_s
+from ...ports.context import current
+from .access import Access, Source
+from .frontier import Frontier
+from .local import Row, State
+from .log import Mutator
+from .messenger import TIMEOUT_S, Messenger
+
+if TYPE_CHECKING:
+    from .block import ReplicationBlock
+    from .maps import MergedMap
+
+__all__ = ["CausalAccess"]
+
+T = TypeVar("T")
+
+_RETRY_AFTER_S = 0.01
+"""Lets a client's retry policy try another node, which may have the changes."""
+_FIRST_READS = frozenset({"read", "serving"})
+_FIRST_WRITE = "borrow"
+"""With these questions an operation chooses its replica. The questions after them are never refused."""
+
+
+class CausalAccess(Access):
+    """The binding of the causal maps."""
+
+    def __init__(self, block: ReplicationBlock) -> None:
+        super().__init__(block)
+        self._messenger = _SessionMessenger(block)
+        self._time = asyncio.get_running_loop().time
+        self.frontier: Frontier | None = None
+        """None on a mere caller."""
+
+    def host(self, frontier: Frontier) -> None:
+        """Use this node's own replica from now on, and answer the sessions of other processes from it."""
+        self.frontier, messenger = frontier, self._block.messenger
+
+        async def answer(request: tuple[list[Dependency], bool, str, msgspec.Raw]) -> object:
+            needed, required, question, body = request
+            if not (reached := frontier.has(needed)) and required:
+                raise frontier.behind()
+            await frontier.compact()
+            return await messenger.answer(question, body), frontier.dots(), reached
+
+        messenger.serve("session", tuple[list[Dependency], bool, str, msgspec.Raw], answer)
+
+    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+        return await self._run(partial(super().read, mapping, key, quorum), reads=True, alone=quorum == 1)
+
+    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+        return await self._run(partial(super().write, mapping, key, mutate, quorum), reads=False)
+
+    async def _cover(self, mapping: MergedMap[Any]) -> dict[Source, list[str]]:
+        return await self._run(partial(super()._cover, mapping), reads=True)
+
+    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+        async with aclosing(super().watch(mapping, prefix)) as rows:
+            async for row in rows:
+                if self.frontier is not None:
+                    await self.frontier.compact()
+                    _session().advance(self.frontier.dots())
+                yield row
+
+    async def _run(self, work: Callable[[], Awaitable[T]], *, reads: bool, alone: bool = True) -> T:
+        """Run `work` once a replica has caught up with the session. `alone`: one replica is enough."""
+        session, frontier = _session(), self.frontier
+        needed, now = list(session.dependencies), self._time()
+        # The caller should learn the reason before its deadline.
+        deadline = current().deadline
+        until = now + (session.wait_s if deadline is None else min(session.wait_s, 0.9 * (deadline - now)))
+        if frontier is None:
+            return await self._elsewhere(work, until, stale=reads and session.stale)
+        reached = frontier.has(needed) or await frontier.wait(needed, until)
+        if not reached:
+            self._give_up(frontier.behind(), stale=reads and session.stale)
+        await frontier.compact()
+        try:
+            return await (work() if alone else self._elsewhere(work, until, stale=session.stale))
+        finally:  # A failed update has read the value, and one without a quorum has even changed it.
+            session.advance(frontier.dots(), needed if reached else ())
+
+    async def _elsewhere(self, work: Callable[[], Awaitable[T]], until: float, *, stale: bool) -> T:
+        """Repeat `work` while all replicas refuse it. They do not wait, because the next one may be ahead."""
+        failures = 0
+        while True:
+            try:
+                async with open_session(None, 0, stale=False):
+                    return await work()
+            except NotHereYet as error:
+                if self._time() >= until:
+                    self._give_up(error, stale=stale)
+                    return await work()
+            await asyncio.sleep(min(backoff_s(failures, first_s=0.005, longest_s=0.2), until - self._time()))
+            failures += 1
+
+    def _give_up(self, error: NotHereYet, *, stale: bool) -> None:
+        if not stale:
+            self._block.counters.sessions_refused += 1
+            error.retry_after_s = _RETRY_AFTER_S
+            raise error
+        self._block.counters.stale_reads += 1
+
+
+class _SessionMessenger(Messenger):
+    """Asks each question within the session of the running code."""
+
+    def __init__(self, block: ReplicationBlock) -> None:
+        super().__init__(block.runtime)
+        self.counters, self.channels = block.counters, block.messenger.channels
+
+    async def ask(
+        self, node: Any, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
+    ) -> T:
+        session = _session()
+        needed = sorted(session.dependencies)
+        required = question == _FIRST_WRITE or (question in _FIRST_READS and not session.stale)
+        reply, dots, reached = await super().ask(
+            node,
+            "session",
+            (needed, required, question, body),
+            tuple[msgspec.Raw, list[Dependency], bool],
+            timeout_s,
+        )
+        session.advance(dots, needed if reached else ())
+        return msgspec.msgpack.decode(reply, type=tp)
+
+
+def _session() -> Session:
+    return current().session or Session()

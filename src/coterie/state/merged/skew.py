@@ -1,0 +1,66 @@
+"""`CheckedClock`: the time for writes, which stays close to that of the other replicas. No I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+
+from ...ports import Clock
+
+__all__ = ["MAX_SKEW_S", "CheckedClock"]
+
+_log = logging.getLogger("coterie.replication")
+
+MAX_SKEW_S = 10.0
+
+
+class CheckedClock:
+    """Uses this machine's clock, unless that is more than `MAX_SKEW_S` from the median of the replicas.
+
+    Another clock is given by its *origin*: what it showed when this machine booted.
+    Origins stay valid when this machine's clock is set, so such a jump is noticed at once.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._origin: float | None = None
+        self._reported = False
+
+    @property
+    def skew_s(self) -> float:
+        """How far this machine's clock is ahead of the replicas; 0 while it is within the limit."""
+        skew_s = 0 if self._origin is None else self._own_origin() - self._origin
+        return skew_s if abs(skew_s) > MAX_SKEW_S else 0
+
+    def now(self) -> float:
+        """Return seconds since 1970."""
+        return self._clock.time() - self.skew_s
+
+    def compare(self, origins: Collection[float]) -> None:
+        """Check against the peers that answer. Without any, the last median stays in force."""
+        if origins:
+            ordered, last = sorted([self._own_origin(), *origins]), self._origin
+            middle = ordered[len(origins) // 2], ordered[len(ordered) // 2]
+            # A tie goes to the clock that has not jumped, else to the earlier one, which overrides no writes.
+            self._origin = min(middle, key=lambda origin: 0 if last is None else abs(origin - last))
+        self._report()
+
+    def follow(self, time_s: float) -> None:
+        """Check against the time that a replica has just sent. A mere caller has nothing else."""
+        self._origin = time_s - self._clock.boottime()
+        self._report()
+
+    def _own_origin(self) -> float:
+        return self._clock.time() - self._clock.boottime()
+
+    def _report(self) -> None:
+        skew_s = self.skew_s
+        if skew_s and not self._reported:
+            _log.error(
+                "this machine's clock is %s s %s the other replicas, so writes use their time: check NTP",
+                f"{abs(skew_s):,.0f}",
+                "ahead of" if skew_s > 0 else "behind",
+            )
+        elif self._reported and not skew_s:
+            _log.info("this machine's clock agrees with the other replicas again")
+        self._reported = bool(skew_s)

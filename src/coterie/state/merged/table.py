@@ -1,0 +1,125 @@
+"""`Table`: the keys of a replica, in order, with cheap snapshots. No I/O."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator
+from typing import TypeAlias
+
+import msgspec
+
+from ...ports.codec import record_decoder
+from ..crdt import EMPTY, Entries, pack, unpack
+from ..crdt.entries import pack_encoded
+
+__all__ = ["Packed", "Table", "add_rows", "decode_rows", "encode_rows", "load_rows"]
+
+Packed: TypeAlias = bytes | Entries
+
+_PAGE_KEYS = 1024
+_CHUNK_BYTES = 64 * 1024
+_decode = record_decoder(list[tuple[str, bytes]], "a part of a replica")
+
+
+class Table:
+    """A sorted map, kept as pages of neighbouring keys. Copies share a page until one of them changes it."""
+
+    __slots__ = ("_firsts", "_pages", "_shared")
+
+    def __init__(self) -> None:
+        self._firsts = [""]
+        self._pages: list[dict[str, Packed]] = [{}]
+        self._shared = [False]
+
+    def __len__(self) -> int:
+        return sum(map(len, self._pages))
+
+    def get(self, key: str) -> Packed | None:
+        """Return the packed entries of `key`, or None."""
+        return self._pages[bisect_right(self._firsts, key) - 1].get(key)
+
+    def entries(self, key: str) -> Entries:
+        """Return the entries of `key`, which are empty if it is absent."""
+        packed = self.get(key)
+        return EMPTY if packed is None else unpack(packed)
+
+    def set(self, key: str, entries: Entries) -> None:
+        """Replace the entries of `key`. Empty entries remove the key."""
+        self.set_packed(key, pack(entries) if entries else None)
+
+    def set_packed(self, key: str, packed: Packed | None) -> None:
+        """Replace what `get` returns for `key`."""
+        index = bisect_right(self._firsts, key) - 1
+        if self._shared[index]:
+            self._pages[index], self._shared[index] = self._pages[index].copy(), False
+        page = self._pages[index]
+        if packed is not None:
+            page[key] = packed
+        else:
+            page.pop(key, None)
+        if len(page) > _PAGE_KEYS:
+            rows, half = sorted(page.items()), len(page) // 2
+            self._pages[index : index + 1] = dict(rows[:half]), dict(rows[half:])
+            self._firsts.insert(index + 1, rows[half][0])
+            self._shared.insert(index + 1, False)
+        elif index and not page:
+            del self._firsts[index], self._pages[index], self._shared[index]
+
+    def items(self, prefix: str = "", after: str = "") -> Iterator[tuple[str, Packed]]:
+        """Yield the keys above `after` that start with `prefix`, in order. Meanwhile the table may change."""
+        start: str | None = max(prefix, after and after + "\0")
+        while start is not None and start.startswith(prefix):
+            index = bisect_right(self._firsts, start)
+            page = self._pages[index - 1]
+            rows = sorted(row for row in page.items() if row[0] >= start and row[0].startswith(prefix))
+            start = self._firsts[index] if index < len(self._firsts) else None
+            yield from rows
+
+    def written_by(self, writers: Collection[int]) -> Iterator[str]:
+        """Yield all keys that have an entry of `writers`, and perhaps a few others. It decodes nothing."""
+        search = re.compile(b"|".join(re.escape(msgspec.msgpack.encode(each)) for each in writers)).search
+        for page in self._pages:
+            for key, packed in page.items():
+                if search(packed) if isinstance(packed, bytes) else any(e[1] in writers for e in packed):
+                    yield key
+
+    def copy(self) -> Table:
+        """Return a snapshot. It costs time for each page, not for each key."""
+        self._shared = [True] * len(self._pages)
+        other = Table()
+        other._firsts, other._pages, other._shared = self._firsts[:], self._pages[:], self._shared[:]
+        return other
+
+
+def encode_rows(rows: Iterable[tuple[str, Packed]]) -> Iterator[bytes]:
+    """Yield `rows` in chunks of about 64 KiB. A chunk holds whole keys, so a large key makes it larger."""
+    chunk: list[tuple[str, bytes]] = []
+    size = 0
+    for key, packed in rows:
+        encoded = packed if isinstance(packed, bytes) else packed.encode()
+        chunk.append((key, encoded))
+        size += len(key) + len(encoded)
+        if size >= _CHUNK_BYTES:
+            yield msgspec.msgpack.encode(chunk)
+            chunk, size = [], 0
+    if chunk:
+        yield msgspec.msgpack.encode(chunk)
+
+
+def decode_rows(chunk: bytes) -> Iterator[tuple[str, Entries]]:
+    """Yield the keys of a chunk with their entries. Raises `CorruptData`."""
+    return ((key, Entries.decode(encoded)) for key, encoded in _decode(chunk))
+
+
+def load_rows(table: Table, chunk: bytes) -> None:
+    """Write the keys of a chunk from this node's own files, which have checksums, to `table`."""
+    nothing = EMPTY.encode()
+    for key, encoded in _decode(chunk):
+        table.set_packed(key, None if encoded == nothing else pack_encoded(encoded))
+
+
+def add_rows(table: Table, chunk: bytes) -> None:
+    """Write the keys of a chunk to `table`. Raises `CorruptData`."""
+    for key, entries in decode_rows(chunk):
+        table.set(key, entries)

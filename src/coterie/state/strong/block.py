@@ -1,0 +1,113 @@
+"""What a node makes of strong maps and transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...kernel import (
+    Block,
+    Declarations,
+    GlobalTransactions,
+    Requirement,
+    Runtime,
+)
+from ...kernel.telemetry import Family, counters, gauge
+from ...ports import Durability, Store
+from ...ports.usage import Usage, queues_of
+from .catalog import Catalog
+from .maps import MapBinding, StrongMap
+from .observed import ObservedStore
+from .scanning import Scanning
+from .split import Split
+from .transactions import Transactional, TransactionBinding
+from .two_phase import Coordinator, Database
+
+__all__ = ["StateBlock"]
+
+
+class StateBlock(Block):
+    """Keeps each map under a prefix of its own in the Store."""
+
+    name = "state"
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        for declared in app.declared(StrongMap).values():
+            yield Requirement(
+                what=f"the map {declared.name!r} of the app {app.name!r}",
+                consistency=declared.consistency,
+                durability=declared.durability,
+                several_keys=bool(declared.indexes),
+            )
+        for name in app.declared(Database):
+            yield Requirement(
+                what=f"the database {name!r}, which commits together with the state of the app {app.name!r},",
+                durability=Durability.PROCESS_CRASH,
+                several_keys=True,
+            )
+        for name in app.declared(Scanning):
+            yield Requirement(what=f"the transaction {name!r} of the app {app.name!r}", range_checks=True)
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._coordinator: Coordinator | None = None
+        self._catalog: Catalog | None = None
+
+    async def open(self) -> None:
+        runtime = self.runtime
+        databases = runtime.app.declared(Database).items()
+        found = {name: runtime.bindings[each] for name, each in databases if each in runtime.bindings}
+        self._coordinator = runtime.bindings[GlobalTransactions] = Coordinator(runtime, found)
+        operations, entropy = runtime.operations, runtime.ports.entropy
+        prefix = f"{runtime.app.name}/map/"
+        self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
+        store: Store = self._catalog.layout
+        if router := runtime.bindings.get(Split):
+            router.report_routes(self._catalog.layout)
+        if operations.tracer or operations.observed("read") or operations.observed("commit"):
+            store = ObservedStore(store, prefix, operations)
+        for name, declared in runtime.app.declared(StrongMap).items():
+            own = f"{prefix}{name}/"
+            shard_key = router.shard_key if router and router.split_of(own) else None
+            runtime.bindings[declared] = MapBinding(
+                store=store,
+                prefix=own,
+                entropy=entropy,
+                operations=operations,
+                shard_key=shard_key,
+                indexed=bool(declared.indexes),
+                expiring=self._catalog.expiries,
+            )
+        runtime.bindings[Transactional] = TransactionBinding(
+            store=store, entropy=entropy, operations=operations, coordinator=self._coordinator
+        )
+
+    async def run(self) -> None:
+        if self._catalog is not None:
+            self._catalog.run()
+        if self._coordinator is not None and self.runtime.app.declared(Database):
+            self._coordinator.run()
+
+    def queues(self) -> Iterable[Usage]:
+        return queues_of(*map(self.runtime.bindings.get, self.runtime.app.declared(Database).values()))
+
+    def collect(self) -> Iterable[Family]:
+        if self._catalog is not None and self._catalog.counts:
+            yield counters(
+                "coterie_map_events_total",
+                "Expired entries, cache hits and misses, and index lookups that had to scan the map.",
+                ("map", "event"),
+                self._catalog.counts,
+            )
+        if self._coordinator is not None and self.runtime.app.declared(Database):
+            yield gauge(
+                "coterie_transactions_in_doubt",
+                "Transactions that not all databases have ended yet.",
+                self._coordinator.in_doubt,
+            )
+
+    async def close(self) -> None:
+        if self._catalog is not None:
+            await self._catalog.close()
+        if self._coordinator is not None:
+            await self._coordinator.close()

@@ -1,0 +1,138 @@
+"""Local caches of strong maps, with bounded staleness.
+
+A watch evicts an entry as soon as it changes. But a silent watch looks the same as one that is cut off, so
+the bound does not depend on it: a read from the Store is used only for `max_staleness_s` after it began.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from ...errors import InvalidConfiguration
+from ...kernel.reading import follow
+from ...ports.context import current
+from ...ports.store import Batch, Entry, version_of
+from .catalog import Catalog
+from .deadlines import deadline_of
+
+if TYPE_CHECKING:
+    from .maps import StrongMap
+
+__all__ = ["MapCache"]
+
+V = TypeVar("V")
+D = TypeVar("D")
+
+
+@dataclass(frozen=True)
+class MapCache(Generic[V]):
+    """Answers reads of a map from the memory of each process. Declared with `StrongMap.cache`.
+
+    Caches with the same settings share their contents.
+
+    Not promised: that a process sees its own write at once, or that two keys are from the same moment.
+    """
+
+    mapping: StrongMap[V]
+    max_staleness_s: float
+    max_entries: int
+    max_bytes: int
+    watch: bool
+
+    def __post_init__(self) -> None:
+        for name in ("max_staleness_s", "max_entries", "max_bytes"):
+            if type(limit := getattr(self, name)) not in {int, float} or not 0 < limit < math.inf:
+                raise InvalidConfiguration(f"{name} must be a finite number above 0, not {limit!r}")
+
+    @overload
+    async def get(self, key: str) -> V | None: ...
+    @overload
+    async def get(self, key: str, default: V) -> V: ...
+    @overload
+    async def get(self, key: str, default: D) -> V | D: ...
+    async def get(self, key: str, default: Any = None) -> Any:
+        """Return what `key` held at most `max_staleness_s` before this call, or `default` if it was absent.
+
+        Raises `Unavailable` if the cache has nothing that recent and the Store does not answer.
+        """
+        _, stored = self.mapping.locate(key)
+        entry = await current().bindings[Catalog].part(_Contents, self).get(stored)
+        return default if entry is None else self.mapping.decode(entry)  # A copy that the caller may change.
+
+
+@dataclass(slots=True, eq=False)
+class _Slot:
+    valid_until: float
+    loaded: bool = False
+    entry: Entry | None = None
+    size: int = 0
+
+
+class _Contents:
+    """What one process has cached. The least recently used entry is the first."""
+
+    def __init__(self, catalog: Catalog, cache: MapCache[Any]) -> None:
+        self._catalog = catalog
+        self._cache = cache
+        self._time = catalog.runtime.ports.clock.boottime
+        self._slots: OrderedDict[str, _Slot] = OrderedDict()
+        self._bytes = 0
+        self._hit, self._miss = (cache.mapping.name, "cache_hit"), (cache.mapping.name, "cache_miss")
+        if cache.watch:
+            catalog.part(_Watch, cache.mapping).caches.append(self)
+
+    async def get(self, stored: str) -> Entry | None:
+        slot, now = self._slots.get(stored), self._time()
+        if slot is None or now >= slot.valid_until:
+            self._evict(stored)
+            slot = self._slots[stored] = _Slot(now + self._cache.max_staleness_s)
+            self._shrink()
+        elif slot.loaded:
+            self._slots.move_to_end(stored)
+            self._catalog.counts[self._hit] += 1
+            return slot.entry
+        self._catalog.counts[self._miss] += 1
+        return await self._catalog.shared(slot, partial(self._load, stored, slot))
+
+    async def _load(self, stored: str, slot: _Slot) -> Entry | None:
+        entry = await self._cache.mapping.unexpired(await self._catalog.store.get(stored))
+        if deadline_of(entry):
+            expires_at = self._time() + await self._catalog.expiry(self._cache.mapping).remaining_s(entry)
+            slot.valid_until = min(slot.valid_until, expires_at)
+        if self._slots.get(stored) is slot:
+            slot.loaded, slot.entry, slot.size = True, entry, len(stored) + (len(entry.value) if entry else 0)
+            self._bytes += slot.size
+            self._shrink()
+        return entry
+
+    def _shrink(self) -> None:
+        while len(self._slots) > self._cache.max_entries or self._bytes > self._cache.max_bytes:
+            self._evict(next(iter(self._slots)))
+
+    def _evict(self, stored: str) -> None:
+        if (slot := self._slots.pop(stored, None)) is not None:
+            self._bytes -= slot.size
+
+    def invalidate(self, batch: Batch) -> None:
+        versions = {each.key: 0 if each.value is None else each.version for each in batch.changes}
+        for stored in list(self._slots) if batch.snapshot else versions:
+            slot = self._slots.get(stored)
+            if slot is not None and (not slot.loaded or version_of(slot.entry) != versions.get(stored, 0)):
+                self._evict(stored)
+
+
+class _Watch:
+    """The watch that all caches of a map share."""
+
+    def __init__(self, catalog: Catalog, mapping: StrongMap[Any]) -> None:
+        self.caches: list[_Contents] = []
+        following = partial(follow, catalog.store, catalog.runtime.bindings[mapping].prefix, self._apply)
+        catalog.spawn(f"refreshing the cache of the map {mapping.name!r}", following)
+
+    def _apply(self, batch: Batch) -> None:
+        for cache in self.caches:
+            cache.invalidate(batch)

@@ -1,0 +1,141 @@
+"""Counters that any number of writers change without conflicts.
+
+An addition writes a new entry, a delta, and reads nothing. A counter's value is the sum of its deltas. Now
+and then a writer or a reader compacts them: one commit replaces many deltas by their sum.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Literal
+
+from ...errors import Conflict, InvalidArgument, Overloaded
+from ...kernel import Attempts, current_step
+from ...kernel.reading import pages
+from ...ports.context import current
+from ...ports.store import Check, Commit, Entry, Put, Store
+from .catalog import Catalog
+from .fencing import Fencing
+from .maps import MapBinding, StrongMap
+from .transactions import Transaction
+from .writes import transact
+
+__all__ = ["StrongCounter"]
+
+_PAGE = 1000
+"""Every engine reads so many keys as one snapshot."""
+_COMPACT_EVERY = 32
+_BATCH = 56
+"""Each delta takes a check and a deletion. This leaves room in a commit for a step and a fence."""
+
+
+def _escaped(key: str) -> str:
+    head, slash, tail = key.partition("/")  # The head stays as it is: a split routes by it.
+    return head + slash + tail.replace("%", "%25").replace("#", "%23")
+
+
+class StrongCounter:
+    """Linearizable whole numbers by key, which start at 0. Declared with `app.counter(name)`.
+
+    An addition does not return the new value and cannot enforce a bound. Use a map for that.
+    """
+
+    def __init__(self, deltas: StrongMap[str]) -> None:
+        self.name: str = deltas.name
+        self._deltas = deltas  # As text, because a sum can exceed MessagePack's 64 bits.
+        deltas.until = "/"
+
+    def __repr__(self) -> str:
+        return f"StrongCounter({self.name!r})"
+
+    async def add(self, key: str, amount: int = 1, *, fence: Fencing | None = None) -> None:
+        """Add `amount`, which may be negative. Within an execution, such as an idempotent call, only once.
+
+        Raises `Unavailable`, whose outcome says whether it may have been added, or `Fenced` as `put` does.
+        """
+
+        async def body(txn: Transaction) -> None:
+            txn.add(self, key, amount)
+
+        await transact(self._deltas, await current_step(f"add {self.name}/{key}"), fence, body)
+
+    async def get(self, key: str) -> int:
+        """Return the sum of all additions, including every one that was acknowledged before this call."""
+        return await self._total(*self._locate(key, "read"))
+
+    async def _total(self, binding: MapBinding, prefix: str) -> int:
+        deltas = await self._snapshot(binding, prefix, _PAGE)
+        if len(deltas) > _COMPACT_EVERY:
+            await self._compact_once(binding.store, prefix)
+        return self._sum(deltas)
+
+    async def scan(self, prefix: str = "") -> AsyncGenerator[tuple[str, int], None]:
+        """Iterate over the keys that start with `prefix` and their sums. Like `get` for each key."""
+        (binding, _), last = self._deltas.locate_prefix(prefix), ""
+        async for page in pages(binding.store, binding.prefix + _escaped(prefix)):
+            for delta in page:
+                head, slash, tail = delta.key[len(binding.prefix) :].rpartition("/#/")[0].partition("/")
+                key = head + slash + tail.replace("%23", "#").replace("%25", "%")
+                if key and key != last and key.startswith(prefix):
+                    yield (last := key), await self._total(binding, f"{binding.prefix}{_escaped(key)}/#/")
+
+    async def delete(self, key: str, *, fence: Fencing | None = None) -> None:
+        """Reset a counter to 0 and free its space. Concurrent additions may count as later ones."""
+        binding, prefix = self._locate(key, "write")
+
+        async def body(txn: Transaction) -> None:
+            txn._reads.update((each.key, each) for each in await self._snapshot(binding, prefix, _BATCH))
+            txn._deletes.update(txn._reads)
+
+        await transact(self._deltas, await current_step(f"delete {self.name}/{key}"), fence, body)
+
+    def _locate(self, key: str, action: Literal["read", "write"]) -> tuple[MapBinding, str]:
+        binding, _ = self._deltas.locate(key, action)
+        return binding, f"{binding.prefix}{_escaped(key)}/#/"
+
+    def _stage(self, txn: Transaction, key: str, amount: int) -> None:
+        if type(amount) is not int or amount.bit_length() > 128:
+            raise InvalidArgument(
+                f"{self!r} adds whole numbers of up to 128 bits, and cannot add this {type(amount).__name__}",
+                hint="count in a smaller unit, such as cents",
+            )
+        binding, prefix = self._locate(key, "write")
+        txn._check(self._deltas, binding, prefix)
+        if prefix in txn._added:
+            stored = txn._added[prefix]
+            amount += self._sum([Entry(stored, txn._puts[stored], 0)])
+        else:
+            stored = txn._added[prefix] = prefix + binding.entropy.identifier()
+            if not binding.entropy.randbelow(_COMPACT_EVERY):
+                # Writers wait for it, so they cannot add deltas faster than they compact them.
+                txn._chores += (partial(self._compact_once, binding.store, prefix),)
+        txn._puts[stored] = self._deltas.encode(str(amount), None, stored)
+
+    def _sum(self, deltas: Sequence[Entry]) -> int:
+        return sum(int(self._deltas.decode(each)) for each in deltas)
+
+    async def _snapshot(self, binding: MapBinding, prefix: str, limit: int) -> Sequence[Entry]:
+        """Return all deltas of one moment, after compacting them to at most `limit`."""
+        async for _ in Attempts(binding.entropy):
+            page = await binding.store.scan(prefix, limit=limit)
+            if not page.more:
+                return page.entries
+            await self._compact_once(binding.store, prefix)
+        raise Overloaded(f"{self!r} changes too fast to be read", hint="add larger amounts less often")
+
+    async def _compact_once(self, store: Store, prefix: str) -> None:
+        await current().bindings[Catalog].shared(prefix, partial(self._compact, store, prefix))
+
+    async def _compact(self, store: Store, prefix: str) -> None:
+        async def merge(batch: Sequence[Entry]) -> None:
+            first, *others = (each.key for each in batch)
+            total = self._deltas.sealed(first, self._deltas.codec.encode(str(self._sum(batch))))
+            checks = tuple(Check(each.key, each.version) for each in batch)
+            with suppress(Conflict):  # Another process has compacted some of them.
+                await store.commit(Commit((Put(first, total),), tuple(others), checks))
+
+        deltas = (await store.scan(prefix, limit=_PAGE)).entries
+        await asyncio.gather(*(merge(deltas[at : at + _BATCH]) for at in range(0, len(deltas) - 1, _BATCH)))

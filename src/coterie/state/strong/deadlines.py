@@ -1,0 +1,41 @@
+"""How a stored value says when it expires: `EXPIRING`, 8 bytes of milliseconds since 1970, the value."""
+
+from __future__ import annotations
+
+from ...errors import InvalidArgument
+from ...ports.store import Entry
+
+__all__ = ["MARKER", "check_ttl", "deadline_of", "with_deadline", "without_deadline"]
+
+EXPIRING = b"\xc1t"
+"""No value in MessagePack begins like this."""
+MARKER: int = EXPIRING[0]
+"""Hot paths compare only the first byte. Encrypted values begin with it too."""
+_HEADER = len(EXPIRING) + 8
+_MAX_TTL_S = 100 * 365 * 86_400
+
+
+def check_ttl(ttl_s: object) -> None:
+    """Raise `InvalidArgument` unless `ttl_s` is a valid time to live."""
+    if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not 0 < ttl_s <= _MAX_TTL_S:
+        raise InvalidArgument(
+            f"ttl_s must be a number of seconds above 0 and up to 100 years, not {ttl_s!r}",
+            hint="leave it out to keep the entry forever",
+        )
+
+
+def deadline_of(entry: Entry | None) -> int:
+    """Return when an entry expires, or 0 if it never does."""
+    if entry is None or not entry.value.startswith(EXPIRING):
+        return 0
+    return int.from_bytes(entry.value[len(EXPIRING) : _HEADER])
+
+
+def with_deadline(value: bytes, deadline_ms: int) -> bytes:
+    """Return `value` with a deadline, unless that is 0."""
+    return EXPIRING + deadline_ms.to_bytes(8) + value if deadline_ms else value
+
+
+def without_deadline(value: bytes) -> bytes:
+    """Undo `with_deadline`."""
+    return value[_HEADER:] if value.startswith(EXPIRING) else value

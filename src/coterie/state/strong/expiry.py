@@ -1,0 +1,229 @@
+"""Entries with a time to live.
+
+Expiry is an ordinary deletion that checks the entry's version. A reader that finds an expired entry deletes
+it before it answers, so the map stays linearizable whatever the clocks say. A sweeper deletes the entries
+that nobody reads. It finds them through timers: keys that sort by time, committed with their entries.
+
+The timers form a timing wheel of two levels (Varghese and Lauck, 1987). A writer sets a coarse timer for a
+window around the deadline. So renewing an entry mostly overwrites the same timer, and needs no read. When
+the window opens, the sweeper replaces that timer by an exact one, or drops it if the deadline has moved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from statistics import median_high, median_low
+from typing import TYPE_CHECKING, Any
+
+from ...errors import Conflict, CoterieError, Outcome, Unavailable
+from ...kernel import Attempts, ask
+from ...kernel.membership import Member
+from ...ports.store import Commit, Entry, Put
+from .deadlines import deadline_of, with_deadline
+from .fencing import unapplied
+from .maintenance import concurrently, in_batches, maintain, read_many
+from .terms import pointer, target
+from .transactions import Transaction, Write
+
+if TYPE_CHECKING:
+    from .catalog import Catalog
+    from .maps import StrongMap
+
+__all__ = ["ClusterClock", "Expiry"]
+
+_VOTERS = 5
+_MAX_STEP_S = 1.0
+_ASK_S = 0.5
+_RESYNC_S = 60.0
+_RETRY_S = 5.0
+_POLL_S = 1.0
+_IDLE_POLLS = 60
+_PAGE = 1000
+_BATCH = 30
+"""Each timer takes up to four keys of a commit."""
+_PHASES = 8
+"""The windows of different keys are staggered, so that they do not all open at once."""
+
+
+class ClusterClock:
+    """The median of the wall clocks of up to five nodes, so that one wrong clock cannot empty a map.
+
+    An even number of clocks has two medians. Deadlines count from the later one and are compared with the
+    earlier one, so entries expire late rather than early.
+    """
+
+    def __init__(self, catalog: Catalog) -> None:
+        self.agreed: bool = False
+        """Whether a majority has ever answered. Until then, the local clock counts as well."""
+        self._catalog = catalog
+        self._clock = catalog.runtime.ports.clock
+        self._offsets = (0.0, 0.0)
+        self._votes = 0
+        """The most nodes that have agreed on the time, counted up to three."""
+        self._valid_until = -math.inf
+        catalog.membership.followers.append(self._on_member)
+
+    def _on_member(self, _event: object) -> None:
+        self._valid_until = -math.inf
+
+    async def now(self) -> tuple[float, float]:
+        """Return the earlier and the later median, in seconds since 1970."""
+        if self._clock.boottime() >= self._valid_until:
+            await self._catalog.shared(self, self._synchronize)
+        elapsed = self._clock.boottime()
+        return elapsed + self._offsets[0], elapsed + self._offsets[1]
+
+    async def _synchronize(self) -> None:
+        nodes = (member for member in self._catalog.membership.members if member.address)
+        voters = sorted(nodes, key=lambda member: member.name)[:_VOTERS]
+        offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
+        majority = 2 * len(offsets) > len(voters) or not voters
+        votes = min(3, len(offsets)) if majority else 0
+        if not majority or not voters:
+            offsets.append(self._clock.time() - self._clock.boottime())
+        medians = median_low(offsets), median_high(offsets)
+        # After an outage, the node with the wrong clock may be the first to come back.
+        outvoted = votes < self._votes and math.dist(medians, self._offsets) > _MAX_STEP_S
+        if (majority and not outvoted) or not self.agreed:
+            self._offsets, self.agreed, self._votes = medians, majority, max(votes, self._votes)
+        self._valid_until = self._clock.boottime() + (_RESYNC_S if majority else _RETRY_S)
+
+    async def _offset(self, member: Member) -> float | None:
+        runtime, began = self._catalog.runtime, self._clock.boottime()
+        if member.id == runtime.id:
+            return self._clock.time() - began
+        with suppress(CoterieError):
+            time = await ask(runtime.channels[member.address], "time", float, timeout_s=_ASK_S)
+            ended = self._clock.boottime()
+            if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
+                return time - (began + ended) / 2
+        return None
+
+
+class Expiry:
+    """Deletes the expired entries of one map."""
+
+    def __init__(self, catalog: Catalog, mapping: StrongMap[Any]) -> None:
+        self._catalog = catalog
+        self._mapping = mapping
+        self._store = catalog.store
+        self._entries: str = catalog.runtime.bindings[mapping].prefix
+        self._timers = f"{catalog.derived(mapping.name)}expiry/"
+        self._clock = catalog.part(ClusterClock)
+        self._polls_left = 0
+
+    async def with_timer(self, stored: str, value: bytes, ttl_s: float) -> tuple[Put, Put]:
+        """Return the writes of an entry that expires in `ttl_s` seconds, and of its timer."""
+        self.start_sweeping()
+        deadline = max(1, math.ceil(((await self._clock.now())[1] + ttl_s) * 1000))
+        width = 1 << int(ttl_s * 250).bit_length()  # Between a quarter and half of the time to live.
+        phase = zlib.crc32(stored.encode(errors="replace")) % _PHASES * width // _PHASES
+        start = max(0, deadline - (deadline + phase) % width)
+        return Put(stored, with_deadline(value, deadline)), self._timer(stored, start, width)
+
+    async def _now_ms(self) -> float:
+        return (await self._clock.now())[0] * 1000
+
+    def _timer(self, stored: str, start_ms: int, width_ms: int) -> Put:
+        return pointer(f"{self._timers}{start_ms:015}+{width_ms}", stored.removeprefix(self._entries))
+
+    def _window(self, timer: Entry) -> range:
+        """Return the deadlines that a timer stands for."""
+        start, width = map(int, timer.key.removeprefix(self._timers).partition("|")[0].split("+"))
+        return range(start, start + width)
+
+    async def remaining_s(self, entry: Entry | None) -> float:
+        """Return how long an entry has left to live. It has expired if that is 0 or less."""
+        deadline = deadline_of(entry)
+        return (deadline - await self._now_ms()) / 1000 if deadline else math.inf
+
+    async def unexpired(self, entry: Entry | None) -> Entry | None:
+        """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
+        self.start_sweeping()
+        async for _ in Attempts(self._catalog.runtime.ports.entropy):
+            if entry is None or await self.remaining_s(entry) > 0:
+                return entry
+            if not self._clock.agreed:
+                raise Unavailable(
+                    f"{entry.key!r} may have expired, but too few nodes confirm the time",
+                    hint="try again; check this machine's clock, and that it can reach the nodes",
+                    outcome=Outcome.NOT_APPLIED,
+                )
+            try:
+                await unapplied(self._delete([entry]))
+            except Conflict:
+                entry = await unapplied(self._store.get(entry.key))
+            else:
+                return None
+        raise Conflict(f"an entry of {self._mapping!r} keeps expiring", hint="use a longer ttl_s")
+
+    async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Apply `unexpired` to many entries, and return those that remain."""
+        self.start_sweeping()
+        now = await self._now_ms()
+        due = [each for each in entries if 0 < deadline_of(each) <= now]
+        left = dict(zip((each.key for each in due), await concurrently(self.unexpired, due), strict=True))
+        return [found for each in entries if (found := left.get(each.key, each)) is not None]
+
+    async def _delete(
+        self, entries: Sequence[Entry], timers: Sequence[Entry] = (), exact: Sequence[Put] = ()
+    ) -> None:
+        """Delete entries with their index records, and replace `timers` by `exact`, if none has changed."""
+        txn = Transaction(self._store)
+        txn._reads.update((each.key, each) for each in (*entries, *timers))
+        txn._deletes.update(txn._reads)
+        txn._maintained.update((entry.key, Write(self._mapping)) for entry in entries)
+        await maintain(txn)
+        puts = tuple(dict.fromkeys(exact))
+        await self._store.commit(Commit(puts, tuple(sorted(txn._deletes)), txn._checks()))
+        self._catalog.counts[self._mapping.name, "expired"] += len(entries)
+
+    def start_sweeping(self) -> None:
+        """Sweep until the map has had no timers for a minute."""
+        if not self._polls_left:
+            self._catalog.spawn(f"expiring entries of the map {self._mapping.name!r}", self._sweep)
+        self._polls_left = _IDLE_POLLS
+
+    async def _sweep(self) -> None:
+        ports = self._catalog.runtime.ports
+        pause_s = _POLL_S
+        while self._polls_left:
+            await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))
+            began = ports.clock.monotonic()
+            first = (await self._store.scan(self._timers, limit=1)).entries
+            # Some engines list every key for a scan. Do not keep them busy.
+            pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))
+            if first and self._window(first[0]).start <= await self._now_ms() and self._clock.agreed:
+                while await self._sweep_page():
+                    pass
+            self._polls_left = _IDLE_POLLS if first else self._polls_left - 1
+
+    async def _sweep_page(self) -> bool:
+        """Handle the earliest timers; return whether more may be due."""
+        page, now = await self._store.scan(self._timers, limit=_PAGE), await self._now_ms()
+        due = [(self._entries + target(t), t) for t in page.entries if self._window(t).start <= now]
+
+        async def fire(at: int) -> bool:
+            with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
+                await in_batches(self._mapping, due[at : at + 4 * _BATCH], _BATCH, partial(self._fire, now))
+                return True
+            return False
+
+        fired = await concurrently(fire, range(0, len(due), 4 * _BATCH))
+        return 2 * sum(fired) > len(fired) and page.more and len(due) == len(page.entries)
+
+    async def _fire(self, now_ms: float, timers: Sequence[Entry]) -> None:
+        expired, exact = dict[str, Entry](), list[Put]()
+        keys = [self._entries + target(timer) for timer in timers]
+        for timer, entry in zip(timers, await read_many(self._store, keys, self._store.get), strict=True):
+            if entry is not None and (deadline := deadline_of(entry)) and deadline in self._window(timer):
+                if deadline <= now_ms:
+                    expired[entry.key] = entry
+                else:
+                    exact.append(self._timer(entry.key, deadline, 1))
+        await self._delete(list(expired.values()), timers, exact)

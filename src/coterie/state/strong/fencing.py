@@ -1,0 +1,136 @@
+"""Writes that only the holder of a lease may make."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Protocol, TypeAlias, TypeVar
+
+import msgspec
+
+from ...errors import Conflict, Fenced, Outcome, Unavailable
+from ...kernel import current_step
+from ...ports.context import current, note_failure
+from ...ports.store import ABSENT, Check, Commit, Fence, Store, version_of
+
+__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "commit_step", "unapplied"]
+
+T = TypeVar("T")
+
+
+class HeldLease(Protocol):
+    """A lease, as `app.lock` and its like give it."""
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """Checks that succeed for exactly as long as the lease is held."""
+        ...
+
+    @property
+    def fences(self) -> tuple[Fence, ...]:
+        """Fences that no earlier holder can pass once this one has passed them."""
+        ...
+
+
+Fencing: TypeAlias = HeldLease | Fence
+"""What `fence=` takes: a lease, or its name and token as a `Fence` from `coterie.ports`."""
+
+
+def conditions(fence: Fencing | None) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:
+    """Return the checks and fences that a commit under `fence` must have."""
+    if fence is None:
+        return (), ()
+    if isinstance(fence, Fence):
+        return (), (fence,)
+    return fence.checks, fence.fences
+
+
+class _Several(msgspec.Struct, frozen=True):
+    """Several leases as one."""
+
+    checks: tuple[Check, ...]
+    fences: tuple[Fence, ...]
+
+
+def all_of(leases: Iterable[Fencing | None]) -> Fencing | None:
+    """Return a lease that is held for as long as all of `leases` are."""
+    every = [conditions(lease) for lease in leases]
+    checks = tuple(dict.fromkeys(check for checks, _ in every for check in checks))
+    fences = tuple(dict.fromkeys(fence for _, fences in every for fence in fences))
+    return _Several(checks, fences) if checks or fences else None
+
+
+async def commit_step(
+    store: Store,
+    commit: Commit,
+    fence: Fencing | None,
+    name: str,
+    cleared: Callable[[], Awaitable[bool]] | None = None,
+) -> int:
+    """Commit under `fence`, and within an execution only once; return the revision.
+
+    `name` says in the journal of the execution what the commit does. After a `Conflict`, `cleared` may
+    remove its cause. If it returns true, the commit is tried once more, as the same step.
+    """
+    step = await current_step(name)
+    if step is not None:
+        if step.result is not None:
+            current().acted = True
+            return step.version
+        commit, fence = await step.add_to(commit), all_of((fence, step.owner))
+    try:
+        return await commit_fenced(store, commit, fence)
+    except Conflict as error:
+        if cleared is None or error.code != Conflict.code or not await cleared():
+            raise
+    return await commit_fenced(store, commit, fence)
+
+
+async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:
+    """Commit under `fence`; raise `Fenced` if that is why it is refused, `Conflict` for other checks."""
+    try:
+        version = await (store.commit(commit) if fence is None else _commit(store, commit, fence))
+    except BaseException as error:
+        note_failure(error)
+        raise
+    if commit.puts or commit.deletes:
+        current().acted = True
+    return version
+
+
+async def _commit(store: Store, commit: Commit, fence: Fencing) -> int:
+    checks, fences = conditions(fence)
+    try:
+        return await store.commit(
+            msgspec.structs.replace(commit, checks=commit.checks + checks, fences=commit.fences + fences)
+        )
+    except Fenced:
+        raise
+    except Conflict as error:
+        for check in checks:
+            try:
+                version = version_of(await store.get(check.key))
+            except Unavailable as unavailable:
+                # The commit was refused; only the reason is unknown.
+                unavailable.outcome = Outcome.NOT_APPLIED
+                raise
+            if version != check.version == ABSENT:
+                raise Unavailable(
+                    "an earlier attempt, whose answer was lost, has done this step meanwhile",
+                    hint="run it again: it returns what was recorded",
+                    outcome=Outcome.NOT_APPLIED,
+                ) from error
+            if version != check.version:
+                raise Fenced(
+                    f"the lease with the token {check.version} is over: the writer no longer holds it",
+                    hint="take the lock again, read again, and decide again",
+                ) from error
+        raise
+
+
+async def unapplied(read: Awaitable[T]) -> T:
+    """Return the result of something that changes none of the program's data, even if it fails."""
+    try:
+        return await read
+    except Unavailable as error:
+        error.outcome = Outcome.NOT_APPLIED
+        raise

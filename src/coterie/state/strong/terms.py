@@ -1,0 +1,139 @@
+"""Terms: the values that an index finds entries by, as text that sorts as they do. No I/O.
+
+Each part of a term is a letter for its type, some digits, and a full stop. So a tuple sorts right before the
+tuples that begin with it, as in FoundationDB's tuple layer.
+"""
+
+from __future__ import annotations
+
+import dis
+import enum
+import hashlib
+import operator
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from functools import partial
+from types import CodeType, FunctionType
+from typing import Any
+from uuid import UUID
+
+from ...errors import InvalidArgument
+from ...ports.store import Entry, Put
+
+__all__ = ["MAX_LENGTH", "encode", "fingerprint", "pointer", "shortened", "target"]
+
+MAX_LENGTH = 256
+_MAX_EXPONENT = 5000
+_WITH_VALUES = {"LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP"}
+_COMPLEMENT = str.maketrans("0123456789", "9876543210")
+
+
+def encode(term: Any) -> str:
+    """Return the text of a term. Equal terms have the same text, such as 1 and 1.0."""
+    match term:
+        case enum.Enum():
+            return encode(term.value)
+        case str():
+            text = "s" + term.encode(errors="surrogatepass").hex()
+        case tuple():
+            return "".join(f"t{encode(p)}." if isinstance(p, tuple) else encode(p) for p in term)
+        case None:
+            text = "a"
+        case bytes():
+            text = "b" + term.hex()
+        case int() | float() | Decimal():
+            text = "n" + _number(Decimal(repr(term) if isinstance(term, float) else term))
+        case datetime():
+            moment = term if term.tzinfo is None else term.astimezone(UTC)
+            text = f"d{moment.year:04}{moment:%m%d%H%M%S%f}"
+        case date():
+            text = f"d{term.year:04}{term:%m%d}"
+        case UUID():
+            text = "u" + term.hex
+        case _:
+            raise InvalidArgument(
+                f"a {type(term).__name__} cannot be a term of an index",
+                hint="use text, bytes, a number, a date, a UUID, an enum or a tuple of these; "
+                "for several terms per entry, use multi_index",
+            )
+    return text + "."
+
+
+def _number(number: Decimal) -> str:
+    if number.is_nan() or abs(number.adjusted()) >= _MAX_EXPONENT:
+        raise InvalidArgument(f"{number:.3} cannot be a term of an index", hint="None leaves an entry out")
+    if number.is_infinite():
+        return "0" if number < 0 else "4"
+    if not number:
+        return "2"
+    digits = f"{number:e}".partition("e")[0].replace(".", "").strip("-0")
+    magnitude = f"{number.adjusted() + _MAX_EXPONENT:04}{digits}"
+    return f"1{magnitude.translate(_COMPLEMENT)}z" if number < 0 else f"3{magnitude}"
+
+
+def shortened(text: str, limit: int = MAX_LENGTH) -> str:
+    """Return `text` with everything after `limit` bytes replaced by a hash."""
+    encoded = text.encode(errors="surrogatepass")
+    if len(encoded) <= limit:
+        return text
+    return encoded[:limit].decode(errors="ignore") + hashlib.sha256(encoded).hexdigest()[:32]
+
+
+def pointer(prefix: str, key: str) -> Put:
+    """Return a record that points to the entry `key`. A long key goes into the record's value."""
+    short = shortened(key)
+    return Put(f"{prefix}|{short}", b"" if short == key else key.encode(errors="surrogatepass"))
+
+
+def target(record: Entry) -> str:
+    """Return the key that a `pointer` points to."""
+    return record.value.decode() or record.key.partition("|")[2]
+
+
+def fingerprint(function: Any, *more: object) -> str:
+    """Return a hash of the names, operators and constants that a function uses, and of `more`.
+
+    Unlike its bytecode, these rarely change with the version of Python. The hash also covers the immutable
+    variables that the function reads, and the functions of its own module that it calls.
+    """
+    return hashlib.sha256(repr([*_words(function, ()), *more]).encode()).hexdigest()[:8]
+
+
+def _code_words(code: CodeType, callers: tuple[FunctionType, ...]) -> Iterator[object]:
+    module = callers[-1].__globals__
+    for step in dis.get_instructions(code):
+        if step.opcode in dis.hasname or step.opname in _WITH_VALUES:
+            yield from _words(step.argval, callers)
+        elif step.opname.startswith("UNARY_") or (step.opname == "BINARY_OP" and step.argrepr != "[]"):
+            yield step.opname + step.argrepr
+        if step.opname == "LOAD_GLOBAL":
+            found = module.get(step.argval)
+            if not callable(found) or getattr(found, "__globals__", None) is module:
+                yield from _words(found, callers)
+
+
+def _words(part: Any, callers: tuple[FunctionType, ...]) -> Iterator[object]:
+    part = getattr(part, "__func__", part)
+    if isinstance(part, FunctionType) and part not in callers:
+        used = [part.__code__, part.__defaults__, *(part.__kwdefaults__ or {}).values()]
+        for cell in part.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                used.append(cell.cell_contents)
+        yield from _words(tuple(used), (*callers, part))
+    elif isinstance(part, CodeType):
+        yield from _code_words(part, callers)
+    elif isinstance(part, tuple):
+        for each in part:
+            yield from _words(each, callers)
+    elif isinstance(part, frozenset):
+        yield from sorted(map(repr, _words(tuple(part), callers)))
+    elif isinstance(part, slice):
+        yield from _words((part.start, part.stop, part.step), callers)
+    elif isinstance(part, partial):
+        yield from _words((part.func, part.args, *part.keywords.items()), callers)
+    elif isinstance(part, str | bytes | int | float | operator.attrgetter | operator.itemgetter):
+        yield part
+    elif part is not None:
+        yield getattr(part, "__qualname__", type(part).__qualname__)

@@ -1,0 +1,1 @@
+"""Work that outlives its node: `workflows`, `schedules` and `actors`."""

@@ -1,0 +1,243 @@
+"""How a node runs actors. Only an app that declares some loads this."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from ...calls.services import MethodSpec, ServiceBinding, ServiceBlock
+from ...calls.services.spec import names_in
+from ...errors import NotFound, Unsupported
+from ...kernel import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
+from ...kernel.membership import Event, EventKind, MembershipBlock
+from ...kernel.partitions.groups import Groups, Unit
+from ...kernel.telemetry import Counter, Family, gauges
+from ...ports.background import Background, cancel_and_wait
+from ...ports.codec import UNREADABLE
+from ...ports.context import CURRENT, Call
+from ...ports.store import Entry
+from ...ports.usage import Usage
+from ...state.strong.catalog import Catalog
+from .client import ActorRemote
+from .detector import DeadlockDetector
+from .facts import ActiveActor, NodeActors
+from .host import Host, Partition
+from .placement import Placement
+from .records import PARTITIONS, group_keys
+from .spec import KEY, ActorSpec
+
+__all__ = ["ActorBlock"]
+
+_HANDOVER_S = 2.0
+"""How long a closed partition waits for its last turns. Slower ones run again on the new owner."""
+
+
+class ActorBlock(Block):
+    """Makes the clients of actors work and, on a node, hosts a share of the actors."""
+
+    name = "actors"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self.services: ServiceBlock = runtime.block(ServiceBlock)
+        self.hosts: dict[str, Host] = {}
+        self.channels: Channels = Channels(runtime.ports.wire)
+        """Apart from those of services, because they are cut when a node loses its lease."""
+        self.detector: DeadlockDetector = DeadlockDetector(runtime)
+        self.new_id: Callable[[], str] = map(runtime.id.__add__, map(str, itertools.count())).__next__
+        self.events: Counter = Counter(
+            "coterie_actor_events_total",
+            "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
+            "overloaded, reminded, reminder_failed, resumed, diverged, abandoned.",
+            ("actor", "event"),
+        )
+        self._groups: Groups | None = None
+        self._background = Background(runtime.ports.entropy.random)
+        runtime.control.answer("actors", self.summary)
+        runtime.control.serve("actor_edited", str, self._edited)
+        runtime.control.serve("actor_can_read", tuple[str, str, bytes], self._can_read)
+        runtime.control.serve("activations", tuple[str, str, int], self._activations)
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        for spec in app.declared(ActorSpec).values():
+            yield Requirement(what=f"{spec} of the app {app.name!r}", several_keys=True)
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        return (
+            config.replies_s if entry.key.startswith((f"{app}/actor/reply/", f"{app}/actor/step/")) else 0.0
+        )
+
+    async def open(self) -> None:
+        runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
+        membership.followers.append(self._cut_off)
+        for spec in runtime.app.declared(ActorSpec).values():
+            if spec.states.indexes:
+                raise Unsupported(
+                    f"the state of {spec} cannot be indexed",
+                    hint="let the actor write what you search for to another map, and index that",
+                )
+            placement = Placement(runtime, spec)
+            watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
+            self._background.run(f"the placement of {spec}", watch)
+            tuned = (each for each in self.services.app.tuned if each.service is spec.service)
+            for client in (spec.service, *tuned):
+                runtime.bindings[client].delegate(ActorRemote(self, spec, placement).send)
+            if runtime.node:
+                self.hosts[spec.name] = Host(self, spec, placement)
+
+    def _cut_off(self, event: Event) -> None:
+        """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
+        if event.kind is EventKind.LEFT and event.member.address in self.channels:
+            self.channels.drop(event.member.address)
+
+    async def prepare(self) -> None:
+        runtime, dispatcher, units = self.runtime, self.services.dispatcher, {}
+        assert dispatcher is not None  # noqa: S101 - the services are prepared first
+        for host in self.hosts.values():
+            spec, unit = host.spec, host.spec.keys.unit
+            units[unit] = Unit(unit, PARTITIONS, partial(Partition, host), _HANDOVER_S)
+            for name, method in spec.service.methods.items():
+                receive = host.receiver(spec.method(name))
+                dispatcher.delegate(method, receive, partial(_forward, runtime.bindings[spec.service]))
+        runtime.subscriptions += tuple(units)
+        self._groups = Groups(runtime, group_keys(runtime.app.name), units, runtime.bindings[Catalog].store)
+
+    async def run(self) -> None:
+        assert self._groups is not None  # noqa: S101 - the node is prepared
+        await self._groups.start(early_failover=False)  # An owner answers reads until its lease ends.
+        self._background.run("finding deadlocks of actors", self.detector.run)
+        for host in self.hosts.values():
+            self._background.run(f"passivating {host.spec}", host.keep_sweeping)
+
+    async def retire(self) -> None:
+        """Hand the partitions over. The last node keeps them until it has answered what it accepted."""
+        directory = self.runtime.block(MembershipBlock).directory
+        nodes = {each.node for name in self.hosts for each in directory.endpoints(name)}
+        if self._groups is not None and nodes - {self.runtime.id}:
+            await self._groups.retire(_HANDOVER_S)
+
+    async def drain(self, timeout_s: float) -> None:
+        while self.services.pending:  # noqa: ASYNC110 - the runtime bounds it
+            await asyncio.sleep(0.01)
+        await self.leave()
+        if tasks := self._tasks():
+            await asyncio.wait(tasks, timeout=timeout_s)
+
+    async def leave(self) -> None:
+        """Stop answering before the node revokes its lease."""
+        if self._groups is not None:
+            await self._groups.close()
+        for host in self.hosts.values():
+            for partition in tuple(host.partitions.values()):
+                partition.close()
+
+    async def close(self) -> None:
+        await self.leave()
+        await self._background.stop()
+        await cancel_and_wait(self._tasks())
+        await self.channels.close()
+
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [task for host in self.hosts.values() for task in host.tasks]
+
+    def summary(self) -> dict[str, NodeActors]:
+        """Return what this node hosts, by actor type."""
+        return {
+            name: NodeActors(
+                self.runtime.name,
+                len(host.partitions),
+                len(host.active),
+                round(host.rate, 1),
+                sum(len(each.reminders.failing) for each in host.partitions.values()),
+                len(host.hot),
+            )
+            for name, host in self.hosts.items()
+        }
+
+    async def _activations(self, wanted: tuple[str, str, int]) -> list[ActiveActor]:
+        """Return the busiest activations, given a type, a path and a limit. An empty string matches all."""
+        name, path, limit = wanted
+        found = []
+        for host in self.hosts.values():
+            if name in {"", host.spec.name}:
+                hot, matching = (
+                    set(host.hot),
+                    (each for each in host.active.values() if path in {"", each.path}),
+                )
+                for is_hot, rate, _, each in heapq.nlargest(
+                    limit, ((a in hot, a.rate, a.path, a) for a in matching)
+                ):
+                    tenant, key = host.spec.split(each.path)
+                    where = self.runtime.name, each.partition.owner.partition
+                    found.append(
+                        ActiveActor(host.spec.name, key, tenant, *where, round(rate, 1), each.pending, is_hot)
+                    )
+        return found
+
+    async def _can_read(self, call: tuple[str, str, bytes]) -> bool:
+        """Return whether this version can read a message or a reminder, given its type, target and body."""
+        name, target, body = call
+        try:
+            host = self.hosts[name]
+            method = host.method_of(target)
+            spec = host.spec.service.methods[method.name] if KEY in names_in(target) else method.spec
+            spec.decoder(target)(body)
+        except (*UNREADABLE, KeyError, NotFound):
+            return False
+        return True
+
+    async def _edited(self, stored: str) -> None:
+        """Forget what is known of a state or a reminder that an operator has changed in the Store."""
+        for host in self.hosts.values():
+            activation = host.active.get(stored.removeprefix(host.spec.keys.states))
+            if activation is not None and activation.stored == stored:
+                activation.reload()
+            for partition in host.partitions.values():
+                partition.reminders.failing.discard(stored)
+
+    def queues(self) -> Iterable[Usage]:
+        for name, host in self.hosts.items():
+            yield Usage(
+                "actor_mailbox", name, max((each.pending for each in host.hot), default=0), host.spec.mailbox
+            )
+
+    def collect(self) -> Iterable[Family]:
+        yield self.events.family()
+        by_type = self._by_type
+        yield gauges(
+            "coterie_actor_partitions", "Partitions that this node owns.", ("actor",), by_type("partitions")
+        )
+        yield gauges("coterie_actors_active", "Actors in this node's memory.", ("actor",), by_type("active"))
+        yield gauges(
+            "coterie_actors_hot", "Actors with a high load or a backlog.", ("actor",), by_type("hot")
+        )
+        yield gauges(
+            "coterie_actor_reminders_failing",
+            "Reminders whose last attempt failed.",
+            ("actor",),
+            by_type("failing_reminders"),
+        )
+
+    def _by_type(self, field: str) -> dict[tuple[str, ...], float]:
+        return {(name,): getattr(each, field) for name, each in self.summary().items()}
+
+    def status(self) -> Mapping[str, Any]:
+        """Return the totals of all actor types."""
+        fields = ("partitions", "active", "hot", "failing_reminders")
+        return {field: sum(self._by_type(field).values()) for field in fields}
+
+
+async def _forward(
+    binding: ServiceBinding, method: MethodSpec, arguments: tuple[Any, ...], here: Call
+) -> Any:
+    """Send a call that came over HTTP to its actor."""
+    here.key = None if here.metadata is None else here.metadata.idempotency_key
+    CURRENT.set(here)
+    assert here.deadline is not None  # noqa: S101 - the gateway sets one
+    return await binding.send(binding.plans[method.name], (), method.given(arguments), here, here.deadline)

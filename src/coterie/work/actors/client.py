@@ -1,0 +1,189 @@
+"""The calling side. A `ServiceBinding` applies the policy as for any call, and passes the message on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from ...calls.resilience.balance import Load
+from ...calls.resilience.stepping import within
+from ...calls.services.binding import callee
+from ...calls.services.outcomes import too_late
+from ...calls.services.plans import MethodPlan
+from ...calls.services.remote import Pending, Remote
+from ...calls.services.routing import Peer
+from ...errors import CallCycle, CoterieError, Outcome, Unavailable
+from ...kernel.execution import before_effect
+from ...kernel.membership import MemberDirectory
+from ...ports.background import backoff_s, wait_at_most
+from ...ports.context import CURRENT, Call, Metadata
+from ...ports.wire import Failure
+from .placement import Placement
+from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
+from .spec import KEY, ActorSpec
+
+if TYPE_CHECKING:
+    from .block import ActorBlock
+
+__all__ = ["ActorRemote"]
+
+_MAX_DEPTH = 32
+_LONGEST_PAUSE_S = 0.5
+_LAST_ATTEMPT_S = 0.05
+"""No resend starts with less time than this. It would only turn a known outcome into an unknown one."""
+
+
+class _Delivery(Pending):
+    """A message whose first attempt has failed."""
+
+    here: Call
+    path: str
+    refusal: Failure | None = None
+    """Set if the owner's version of the program could not read the last attempt."""
+    resends: int = 0
+
+
+class ActorRemote(Remote):
+    """Sends each attempt to the owner of the actor.
+
+    If the actor has moved or its node cannot be reached, the message is resent until its deadline. The policy
+    decides about all other errors.
+    """
+
+    def __init__(self, block: ActorBlock, spec: ActorSpec, placement: Placement) -> None:
+        runtime = self._runtime = block.runtime
+        super().__init__(
+            spec.name,
+            directory=runtime.bindings[MemberDirectory],
+            channels=block.channels,
+            errors=block.services.app.errors,
+            entropy=runtime.ports.entropy,
+        )
+        self._spec = spec
+        self._placement = placement
+        self._services = block.services
+        self._new_id = block.new_id
+
+    async def send(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
+    ) -> Any:
+        """Send a message, whose first argument is the key, and return its result."""
+        method, path = plan.method, self._spec.path(args[0] if args else kwargs[KEY])
+        sent, new_id, time = method.encode_call(args, kwargs), self._new_id, self._time
+        if here.metadata is None and here.key is None and here.execution is None:
+            metadata = Metadata(message=new_id())
+        else:
+            metadata = await self._metadata(plan, path, here)
+        plan.budget.fresh += 1
+        address, now = self._placement.addresses[partition_of(path)], time()
+        try:
+            reply = await self._request(address, plan, sent, metadata, here, deadline - now)
+        except (CoterieError, Failure) as error:
+            until, values = min(deadline, now + RETRY_WINDOW_S) - _LAST_ATTEMPT_S, (*args, *kwargs.values())
+            call = _Delivery(plan, sent, metadata, deadline=deadline, until=until, key=None, values=values)
+            call.here, call.path = here, path
+            pause_s = self.after(call, _peer(address), error)
+        else:
+            return method.decode_result(reply)
+        await asyncio.sleep(pause_s)
+        return await self.run(call)
+
+    async def _metadata(self, plan: MethodPlan, path: str, here: Call) -> Metadata:
+        """Identify a message. Within an execution, it gets the same identity whenever the code runs again."""
+        metadata, key, execution = here.metadata or Metadata(), here.key, here.execution
+        target = f"{plan.method.target}/{path}"
+        if len(metadata.callers) >= _MAX_DEPTH:
+            raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
+        if not self._spec.method(plan.method.name).reentrant:
+            await before_effect(here)
+        if key is None and execution is not None:
+            key = execution.key(target)
+        return replace(metadata, message=self._new_id(), idempotency_key=key, retry=0)
+
+    def _request(  # noqa: PLR0917 - keywords would make every message slower
+        self,
+        address: str,
+        plan: MethodPlan,
+        sent: tuple[str, bytes],
+        metadata: Metadata | None,
+        here: Call,
+        left_s: float,
+    ) -> Awaitable[bytes]:
+        if left_s <= 0:
+            raise too_late(plan.method, Outcome.NOT_APPLIED)
+        if not address:
+            raise Moved("no node owns its partition")
+        timeout_s = min(plan.attempt_timeout_s, left_s)
+        if address == self._runtime.address:
+            return self._request_here(plan, sent, callee(here, self._time() + timeout_s, metadata))
+        channel = self._channels.within(here.session, address) if here.session else self._channels[address]
+        return channel.request(sent[0], sent[1], timeout_s=timeout_s, metadata=metadata)
+
+    async def _request_here(self, plan: MethodPlan, sent: tuple[str, bytes], inner: Call) -> Any:
+        dispatcher = self._services.dispatcher
+        assert dispatcher is not None  # noqa: S101 - this node has an address
+        token = CURRENT.set(inner)
+        try:
+            hosted, arguments = dispatcher.accept(*sent)
+            return await within(dispatcher.run(hosted, arguments, inner, bytes), inner.deadline, plan.late)
+        except Exception as error:
+            raise self._errors.to_failure(error) from error
+        finally:
+            CURRENT.reset(token)
+
+    # The parts of `Remote.run`.
+
+    async def _attempt(self, call: Pending, peer: Peer, metadata: Metadata | None, timeout_s: float) -> Any:
+        assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        sent = call.target, call.body
+        return await self._request(peer.address, call.plan, sent, metadata, call.here, timeout_s)
+
+    def after(self, call: Pending, peer: Peer, error: Exception) -> float:
+        assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        call.unreachable, call.refusal = "", None
+        if not isinstance(error, CoterieError | Failure):
+            raise error
+        if error.outcome is Outcome.UNKNOWN:  # The message must end before this attempt's records expire.
+            call.unknown, call.deadline = True, min(call.deadline, call.until + RETRY_WINDOW_S)
+        if isinstance(error, Failure) and error.refused:
+            if call.allow_unknown_defaults(error):
+                return 0.0
+            call.refusal = error
+        elif not isinstance(error, Unavailable) and error.code not in {Moved.code, Interrupted.code}:
+            return super().after(call, peer, error)
+        call.unreachable, call.tried = error.message, [peer.address]
+        if peer.address:
+            call.count_attempt()
+        return 0.0
+
+    async def find(self, call: Pending) -> Peer:
+        """Return the owner. If the last attempt missed the actor, first wait a little for another owner."""
+        assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
+        placement, partition = self._placement, partition_of(call.path)
+        if call.refusal is not None:
+            late = partial(too_late, call.plan.method, Outcome.NOT_APPLIED)
+            if not await within(placement.relocate(partition, call.target, call.body), call.deadline, late):
+                raise self.error_of(call.refusal)
+        if call.unreachable:
+            call.resends += 1
+            first_s = 0.002 if call.refusal is None else _LONGEST_PAUSE_S
+            pause_s = backoff_s(call.resends, first_s=first_s, longest_s=_LONGEST_PAUSE_S)
+            wake = min(call.until, self._time() + pause_s * (0.5 + self._entropy.random() / 2))
+            while placement.addresses[partition] in call.tried and (left_s := wake - self._time()) > 0:
+                await wait_at_most(placement.changed, left_s + 0.001)
+            if self._time() >= call.until:
+                raise Unavailable(
+                    f"{self._service}[{call.path}] cannot be reached: {call.unreachable}",
+                    hint="an actor moves when the lease of its node expires; see `coterie actors`",
+                    outcome=Outcome.NOT_APPLIED,
+                )
+        return _peer(placement.addresses[partition])
+
+
+def _peer(address: str) -> Peer:
+    """Return a peer that no router knows: a message has only one node to go to."""
+    return Peer(address, Load(0.0, 1.0), None)

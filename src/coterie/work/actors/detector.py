@@ -1,0 +1,69 @@
+"""`DeadlockDetector`: ends deadlocks between chains of calls. It costs nothing while no chain is stuck."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import NoReturn
+
+from ...errors import CoterieError
+from ...kernel import Runtime, ask
+from ...kernel.membership import MembershipBlock
+from .cycles import Wait, deadlocks
+from .turns import Turn
+
+__all__ = ["DeadlockDetector"]
+
+_PATIENCE_S = 0.1
+_ASK_S = 0.5
+_MAX_REPORTED = 1000
+
+
+class DeadlockDetector:
+    """Collects the waits of all nodes when a message from another actor stays in a mailbox."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.waiting: dict[Turn, None] = {}
+        """The messages from other actors that are in a mailbox, oldest first."""
+        self._runtime = runtime
+        self._needed = asyncio.Event()
+        runtime.control.answer("actor_waits", self._waits)
+
+    def watch(self, turn: Turn) -> None:
+        """Note that `turn` enters a mailbox."""
+        self.waiting[turn] = None
+        self._needed.set()
+
+    async def run(self) -> NoReturn:
+        """Refuse one message of each deadlock, until cancelled."""
+        while True:
+            await self._needed.wait()
+            oldest = next(iter(self.waiting), None)
+            await asyncio.sleep(_PATIENCE_S)
+            if oldest in self.waiting:
+                await self._detect()
+            if not self.waiting:
+                self._needed.clear()
+
+    async def _detect(self) -> None:
+        members = self._runtime.block(MembershipBlock).members
+        others = (each.address for each in members if each.id != self._runtime.id)
+        answers = await asyncio.gather(*map(self._ask, others))
+        victims = dict(deadlocks([wait for waits in (self._waits(), *answers) for wait in waits]))
+        for turn in self.waiting:
+            if turn.label in victims:
+                turn.activation.host.count("cycle")
+                turn.activation.refuse(turn, victims[turn.label])
+
+    async def _ask(self, address: str) -> list[Wait]:
+        try:
+            return await ask(self._runtime.channels[address], "actor_waits", list[Wait], timeout_s=_ASK_S)
+        except CoterieError:
+            return []  # The deadlines of the calls end a deadlock that involves this node.
+
+    def _waits(self) -> list[Wait]:
+        return [
+            Wait(turn.label, turn.callers, holder.label)
+            for turn in islice(self.waiting, _MAX_REPORTED)
+            if (holder := turn.activation.turn) is not None and holder is not turn
+        ]

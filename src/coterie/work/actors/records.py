@@ -1,0 +1,157 @@
+"""What the Store keeps of actors, and under which keys. No I/O.
+
+map/<type>/<path>                                the state; the path is the key, after its tenant if any
+actor/group/...                                  plans and owners of partitions, as for consumer groups
+actor/reminder/<type>/<partition>/<path>/<name>  a `Reminder`, or the record of an unfinished `Message`
+actor/reply/<message id>                         a `Reply`; it expires
+actor/step/<message id>/<number>                 what a message has changed through handles; it expires
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from zlib import crc32
+
+import msgspec
+
+from ...calls.services.outcomes import Redirect
+from ...errors import Outcome, Unavailable
+from ...kernel.names import quoted
+from ...kernel.partitions.keys import GroupKeys
+from ...ports.codec import record_decoder
+from ...ports.context import Principal
+
+__all__ = [
+    "PARTITIONS",
+    "RETRY_WINDOW_S",
+    "UNFINISHED",
+    "ActorKeys",
+    "Interrupted",
+    "Message",
+    "Moved",
+    "Reminder",
+    "Reply",
+    "derived_id",
+    "encode",
+    "group_keys",
+    "partition_of",
+    "read_message",
+    "read_reminder",
+    "read_reply",
+]
+
+PARTITIONS = 64
+"""Per actor type. All nodes and all stored reminders depend on this number, so it is not a setting."""
+RETRY_WINDOW_S = 120.0
+"""For how long a client resends a message. Replies to messages without a key are kept twice as long."""
+UNFINISHED = "unfinished-message"
+"""The name of the reminder that records an actor's unfinished message. No method can have this name."""
+
+
+class Moved(Redirect):
+    """The activation is gone, or is not on this node. The client resends the message."""
+
+    code = "actor_moved"
+
+
+class Interrupted(Unavailable):
+    """The Store has failed or refused a request for a message. The client resends the message."""
+
+    code = "actor_interrupted"
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a node needs to run a message again without its caller."""
+
+    target: str
+    body: bytes
+    digest: bytes
+    principal: Principal | None
+    timeout_s: float
+    reminder: str
+    """The key of the reminder that it runs for, if any."""
+
+
+class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a message ended. A duplicate of it gets the same answer."""
+
+    digest: bytes
+    """Of the arguments, if a duplicate could have different ones."""
+    value: bytes
+    """The result, or the detail of a declared error."""
+    error: tuple[str, str, str, Outcome] | None = None
+    """Code, message, hint and outcome of a declared error."""
+    seen: str = ""
+    """The causal context at the end of the message."""
+
+
+class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A future call. Times are in seconds since 1970."""
+
+    id: str
+    path: str
+    target: str
+    body: bytes
+    due: float
+    every_s: float | None = None
+    failures: int = 0
+    retry_at: float = 0.0
+    error: str = ""
+    """The type of the last error. Its message is only logged, since it may hold data."""
+    seen: str = ""
+    """The causal context in which it was set."""
+    abandoned: bool = False
+    """Whether recovery has given up on this run. It is still retried, but no longer blocks the actor."""
+
+    @property
+    def turn_id(self) -> str:
+        """The same for all attempts at the run that is due."""
+        return derived_id(self.id, self.due)
+
+    @property
+    def next_attempt(self) -> float:
+        """When to run it."""
+        return max(self.due, self.retry_at)
+
+
+encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
+read_message: Callable[[bytes], Message] = record_decoder(Message, "an unfinished message of an actor")
+read_reply: Callable[[bytes], Reply] = record_decoder(Reply, "the reply of an actor")
+read_reminder: Callable[[bytes], Reminder] = record_decoder(Reminder, "a reminder of an actor")
+
+
+def partition_of(path: str) -> int:
+    """Return the partition of an actor."""
+    return crc32(path.encode()) % PARTITIONS
+
+
+def derived_id(*parts: object) -> str:
+    """Return a message id that depends only on `parts`."""
+    return hashlib.blake2b(encode(parts), digest_size=16).hexdigest()
+
+
+def group_keys(app: str) -> GroupKeys:
+    """Return the keys of the plans and owners of all actor types."""
+    return GroupKeys(app, "actor")
+
+
+class ActorKeys:
+    """The keys of one actor type."""
+
+    def __init__(self, app: str, name: str) -> None:
+        self.unit: str = f"-actor/{name}"
+        """Its name among the groups of a member."""
+        self.owners: str = f"{group_keys(app).owners}{self.unit}/"
+        self.states: str = f"{app}/map/{name}/"
+        self.replies: str = f"{app}/actor/reply/"
+        self.steps: str = f"{app}/actor/step/"
+        self.reminders: str = f"{app}/actor/reminder/{name}/"
+
+    def reminders_in(self, partition: int) -> str:
+        """Return the prefix of a partition's reminders."""
+        return f"{self.reminders}{partition:02}/"
+
+    def reminder(self, path: str, name: str = "") -> str:
+        """Return the key of a reminder, or without `name` the prefix of an actor's reminders."""
+        return f"{self.reminders_in(partition_of(path))}{quoted(path)}/{quoted(name)}"

@@ -1,0 +1,156 @@
+"""`Saver`: commits what the turns of one activation have changed.
+
+Turns that end while a commit is in flight share the next one. Each commit checks the version of the state,
+the ownership of the partition, and that none of its messages has a reply yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...errors import CoterieError, InvalidArgument, LeaseLost, TooLarge
+from ...kernel.partitions.groups import Replaced
+from ...ports.store import ABSENT, Check, Commit, Put, validate_key
+from .records import Interrupted
+from .turns import Turn
+
+if TYPE_CHECKING:
+    from .activation import Activation
+
+__all__ = ["Saver"]
+
+_SHARED_BYTES = 128 * 1024
+"""Turns share a commit until their replies, reminders and events reach this size."""
+_OWN_KEYS = 4
+"""The state, and the checks of the state, the partition and a reminder."""
+
+
+class _Batch(msgspec.Struct):
+    """The turns of one commit."""
+
+    state: bytes = b""
+    writes: dict[str, bytes | None] = {}
+    turns: list[tuple[Turn, bytes | None]] = []
+    """Each with the record of its reply."""
+    waiters: list[asyncio.Future[int]] = []
+    keys: int = _OWN_KEYS
+    size: int = 0
+    sent: bool = False
+
+
+class Saver:
+    """The unsaved turns of an activation. It exists only while there are any."""
+
+    __slots__ = ("_activation", "_batches")
+
+    def __init__(self, activation: Activation) -> None:
+        self._activation = activation
+        self._batches: deque[_Batch] = deque()
+
+    def add(self, turn: Turn, state: bytes, writes: dict[str, bytes | None], reply: bytes | None) -> None:
+        """Add a turn to the next commit; raise `TooLarge` if the Store would refuse it."""
+        activation, batches = self._activation, self._batches
+        limits = activation.host.limits
+        keys, size = len(writes) + 2, len(reply or b"")
+        largest = size
+        for key, value in writes.items():
+            largest = max(largest, len(value or b""))
+            if key != activation.stored:
+                validate_key(key, limits.max_key_bytes)
+                size += len(value or b"")
+        if largest > limits.max_value_bytes or keys + _OWN_KEYS > limits.max_commit_keys:
+            raise TooLarge(
+                f"{activation.name}.{turn.method.name} would save {len(writes)} entries of up to "
+                f"{largest:,} bytes; the limits are {limits.max_commit_keys - _OWN_KEYS - 2} entries and "
+                f"{limits.max_value_bytes:,} bytes",
+                hint="the state, each reminder and each event count; spread them over more actors",
+            )
+        turn.changed = activation.stored in writes
+        keys -= turn.changed
+        last = batches[-1] if batches else None
+        if last is None:
+            activation.saver = self
+            activation.host.spawn(self._run())
+        if (
+            last is None
+            or last.sent
+            or last.keys + keys > limits.max_commit_keys
+            or last.size + size > _SHARED_BYTES
+        ):
+            batches.append(last := _Batch())
+        last.state = state
+        last.writes.update(writes)
+        last.turns.append((turn, reply))
+        last.keys += keys
+        last.size += size
+
+    def saved(self) -> asyncio.Future[int]:
+        """Wait until all turns so far are saved. The result is the version that their commit checked."""
+        waiter: asyncio.Future[int] = self._activation.host.loop.create_future()
+        self._batches[-1].waiters.append(waiter)
+        return waiter
+
+    async def _run(self) -> None:
+        activation, batches = self._activation, self._batches
+        failure: Exception | None = None
+        try:
+            while batches:
+                checked = activation.version
+                await self._commit(batches[0])
+                for waiter in batches.popleft().waiters:
+                    if not waiter.done():
+                        waiter.set_result(checked)
+        except (CoterieError, Replaced) as error:
+            failure = error
+            if isinstance(error, LeaseLost):
+                activation.host.forget_leases()
+        finally:
+            activation.saver = None
+            if batches:
+                activation.passivate("failed")
+                self._fail(failure)
+
+    def _fail(self, error: Exception | None) -> None:
+        alone = len(self._batches) == len(self._batches[0].waiters) == 1
+        why = f"{self._activation.name} could not be saved: {str(error or '') or 'it has moved'}"
+        final = error if alone and isinstance(error, InvalidArgument) else None
+        for batch in self._batches:
+            for waiter in batch.waiters:
+                if not waiter.done():
+                    waiter.set_exception(final or Interrupted(why))
+
+    async def _commit(self, batch: _Batch) -> None:
+        batch.sent = True
+        activation, host = self._activation, self._activation.host
+        puts = [Put(key, value) for key, value in batch.writes.items() if value is not None]
+        deletes = [key for key, value in batch.writes.items() if value is None]
+        checks, effects = [Check(activation.stored, activation.version)], []
+        for turn, reply in batch.turns:
+            if reply is not None:
+                key = host.spec.keys.replies + turn.id
+                retention = host.long_retention if turn.digest else host.short_retention
+                puts.append(Put(key, reply, await retention.lease()))
+                checks.append(Check(key, ABSENT))
+            if turn.effects is not None:
+                effects.append(turn.effects)
+                checks += filter(None, [turn.effects.check])
+        commit = Commit(tuple(puts), tuple(deletes), tuple(checks))
+        try:
+            with host.runtime.operations.begin("commit", host.spec.name, commit) as operation:
+                operation.result = revision = await activation.partition.owner.commit(commit)
+        finally:  # A commit that failed may have been applied.
+            for each in effects:
+                for key, due in each.due.items():
+                    activation.partition.reminders.expect(key, due)
+        if activation.stored in batch.writes:
+            activation.version = ABSENT if batch.writes[activation.stored] is None else revision
+            activation.saved = batch.state
+        for turn, _ in batch.turns:
+            turn.wrote = revision if turn.changed else 0
+        for each in effects:
+            for committed in each.on_commit:
+                committed()

@@ -1,0 +1,249 @@
+"""The description of an actor type, and the service and the map that it consists of."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import math
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+
+import msgspec
+
+from ...calls.resilience import Policy
+from ...calls.services import MethodSpec, ServiceDeclarations, ServiceSpec
+from ...calls.services.declarations import check_class, rule_of
+from ...calls.services.methods import method_of, typevars_of
+from ...calls.services.spec import describe_method
+from ...errors import InvalidArgument, InvalidConfiguration, NotFound
+from ...kernel import checked_function, checked_name
+from ...kernel.rules import Who
+from ...kernel.tenancy import tenant_of, tenant_prefix
+from ...ports import Durability
+from ...ports.codec import EncryptionKeys, type_name
+from ...state.strong import StrongMap
+from .actor import Actor
+from .records import ActorKeys, Moved
+
+if TYPE_CHECKING:
+    from .declarations import ActorDeclarations
+
+__all__ = ["ActorOptions", "ActorSpec", "Method"]
+
+KEY = "actor_key"
+"""The first parameter of each method of the service."""
+_MAX_KEY_BYTES = 200
+_HOOKS = ("on_activate", "on_passivate")
+_RESERVED = {"key", "state", *(name for name in vars(Actor) if not name.startswith("_"))}
+
+
+class ActorOptions(TypedDict, total=False):
+    """The options of `@app.actor`."""
+
+    name: str
+    """The name of its service and its map; by default, that of the class."""
+    idle_s: float
+    """An actor leaves memory after this long without a call or a reminder. Default: 60."""
+    mailbox: int
+    """How many unanswered messages one actor accepts. Further ones get `Overloaded`. Default: 1,000."""
+    max_active: int
+    """How many actors of this type a node keeps in memory. Default: 100,000."""
+    reminder_timeout_s: float
+    """How long a reminder or a timer may take. Default: 60."""
+    recovery_attempts: int
+    """How often the actor tries to finish a message that was interrupted after an effect. Default: 20."""
+    policy: Policy
+    """As for a service."""
+    allow: Who
+    """As for a service."""
+    durability: Durability
+    """As for a map."""
+    encrypt: EncryptionKeys
+    """Encrypts the state, the replies and the arguments of reminders."""
+    per_tenant: bool
+    """Gives each tenant its own actors."""
+
+
+class Method(msgspec.Struct, frozen=True, eq=False):
+    """A method of an actor. `spec` describes it without the key."""
+
+    name: str
+    spec: MethodSpec
+    call: Callable[..., Coroutine[Any, Any, Any]]
+    """Takes the actor, and then all arguments by position."""
+    reentrant: bool
+    deduplicated: bool
+    awaits: bool
+    """False if the method has no `await`. Then it calls nobody, so it may see state that is not saved yet."""
+
+
+class ActorSpec:
+    """An actor type. Creating one declares its service and its map in `app`."""
+
+    def __init__(self, app: ActorDeclarations, cls: type[Actor[Any]], options: ActorOptions) -> None:
+        state_type = _state_type(cls)
+        _check_options(options)
+        self.cls: type[Actor[Any]] = cls
+        self.name: str = checked_name("an actor", options.get("name", cls.__name__))
+        self.keys: ActorKeys = ActorKeys(app.name, self.name)
+        self.idle_s: float = options.get("idle_s", 60.0)
+        self.mailbox: int = options.get("mailbox", 1000)
+        self.max_active: int = options.get("max_active", 100_000)
+        self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
+        self.recovery_attempts: int = options.get("recovery_attempts", 20)
+        self.per_tenant: bool = options.get("per_tenant", False)
+        self.hooks: set[str] = {name for name in _HOOKS if getattr(cls, name) is not getattr(Actor, name)}
+        self._methods: dict[str, Method] = {}
+        public = (name for name in dir(cls) if not name.startswith("_") and name not in _RESERVED)
+        stubs = {name: self._stub(self.method(name)) for name in public if method_of(cls, name)}
+        facade = type(self.name, (), {"__doc__": cls.__doc__, **stubs})
+        app.service(policy=options.get("policy"), allow=options.get("allow"))(facade)
+        self.service: ServiceSpec = app.services[self.name]
+        self.states: StrongMap[Any] = app.map(
+            self.name,
+            state_type,
+            durability=options.get("durability", Durability.NONE),
+            encrypt=options.get("encrypt"),
+            per_tenant=self.per_tenant,
+        )
+        self._client = self._reference(app.client(facade))
+        app.actor_clients[cls] = self.client
+
+    def __repr__(self) -> str:
+        return f"the actor {self.name}"
+
+    def method(self, name: str) -> Method:
+        """Return a method, public or not; raise `NotFound` if this version of the class lacks it."""
+        if name not in self._methods:
+            function = method_of(self.cls, name) if hasattr(self.cls, name) else None
+            if function is None:
+                raise NotFound(f"{self} has no method {name!r}")
+            spec = describe_method(self.name, name, function, typevars_of(self.cls, name))
+            if spec.streaming:
+                raise InvalidConfiguration(
+                    f"{spec.target} is a stream, which would block its actor", hint="emit events to a topic"
+                )
+            outer = getattr(self.cls, name)
+            reentrant = hasattr(outer, "__coterie_reentrant__")
+            deduplicated = not reentrant and spec.keeps_replies == spec.idempotent
+            awaits = (
+                reentrant
+                or outer is not function
+                or any(op.opname == "SEND" for op in dis.get_instructions(outer))
+            )
+            self._methods[name] = Method(name, spec, _positional(outer), reentrant, deduplicated, awaits)
+        return self._methods[name]
+
+    def _stub(self, method: Method) -> Any:
+        """Return a method of the service: it has the signature of the actor's method, after the key."""
+
+        async def refuse(*_: object) -> None:
+            raise Moved("the node is still starting")
+
+        spec, kind = method.spec, inspect.Parameter.POSITIONAL_OR_KEYWORD
+        if any(each.name == KEY for each in spec.parameters):
+            raise InvalidConfiguration(f"{spec.target}: the parameter name {KEY!r} is reserved")
+        stub: Any = refuse
+        marks = vars(getattr(self.cls, method.name)).items()
+        vars(stub).update({name: mark for name, mark in marks if name.startswith("__coterie_")})
+        if (rule := rule_of(self.cls, method.name)) is not None:
+            stub.__coterie_allow__ = rule
+        own = [inspect.Parameter(each.name, kind, default=each.default) for each in spec.parameters]
+        stub.__signature__ = inspect.Signature([*(inspect.Parameter(n, kind) for n in ("self", KEY)), *own])
+        stub.__annotations__ = {KEY: str, **{p.name: p.type for p in spec.parameters}, "return": spec.returns}
+        stub.__name__, stub.__doc__ = method.name, spec.doc
+        return stub
+
+    def client(self, app: ServiceDeclarations, *, policy: Policy | None, routed: bool) -> Any:
+        """Return a client. `routed` says that the caller has asked for a balancer or for another app."""
+        if routed:
+            raise InvalidConfiguration(
+                f"a client of {self} takes only a policy", hint="for_key(key) decides where a call goes"
+            )
+        return (
+            self._client if policy is None else self._reference(app.client(self.service.cls, policy=policy))
+        )
+
+    def _reference(self, client: Any) -> Any:
+        """Return an object that passes its key to each method of the service's `client`."""
+
+        def keyed(call: Callable[..., Any]) -> Callable[..., Any]:
+            def send(self: _Reference, /, *args: Any, **kwargs: Any) -> Any:
+                return call(client, self.key, *args, **kwargs) if args or kwargs else call(client, self.key)
+
+            return send
+
+        methods = {name: keyed(getattr(type(client), name)) for name in self.service.methods}
+        return type(self.name, (_Reference,), {"__slots__": (), **methods})(None)
+
+    def path(self, key: object) -> str:
+        """Return what identifies an actor among all tenants; raise `InvalidArgument` for a bad key."""
+        if not isinstance(key, str) or not key.isprintable() or not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
+            raise InvalidArgument(
+                f"the key of {self} must be 1 to {_MAX_KEY_BYTES} bytes of printable text, not {key!r:.60}",
+                hint=f"call it as app.client({self.cls.__name__}).for_key(key)" if key is None else None,
+            )
+        return tenant_prefix(self) + key if self.per_tenant else key
+
+    def split(self, path: str) -> tuple[str, str]:
+        """Return the tenant, which may be empty, and the key of a path."""
+        return (tenant_of(path), path.partition("/")[2]) if self.per_tenant else ("", path)
+
+
+class _Reference:
+    __slots__ = ("key",)
+
+    def __init__(self, key: str | None) -> None:
+        self.key = key
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}[{self.key!r}]"
+
+    def for_key(self, key: str) -> _Reference:
+        return type(self)(key)
+
+
+def _positional(function: Callable[..., Any]) -> Callable[..., Any]:
+    _, *parameters = inspect.signature(function).parameters.values()
+    if all(each.kind is not each.KEYWORD_ONLY for each in parameters):
+        return function
+    names = [each.name for each in parameters]
+    return lambda actor, *arguments: function(actor, **dict(zip(names, arguments, strict=True)))
+
+
+def _check_options(options: ActorOptions) -> None:
+    known = ActorOptions.__annotations__
+    for name, value in options.items():
+        if name not in known:
+            raise InvalidConfiguration(
+                f"@app.actor has no option {name!r}", hint=f"it has: {', '.join(known)}"
+            )
+        is_limit = name in {"idle_s", "mailbox", "max_active", "reminder_timeout_s", "recovery_attempts"}
+        if is_limit and not (isinstance(value, int | float) and 0 < value < math.inf):
+            raise InvalidConfiguration(f"{name} of an actor must be a number above 0, not {value!r}")
+
+
+def _state_type(cls: Any) -> Any:
+    """Return the `State` of a subclass of `Actor[State]`; raise if the class cannot be an actor."""
+    if not (isinstance(cls, type) and issubclass(cls, Actor)):
+        raise InvalidConfiguration(f"an actor must be a subclass of Actor[State], not {cls!r}")
+    check_class(cls, "actor")
+    for name in sorted(_RESERVED):
+        if name in _HOOKS:
+            checked_function(f"{cls.__name__}.{name}", getattr(cls, name))
+        elif getattr(cls, name, None) is not getattr(Actor, name, None):
+            raise InvalidConfiguration(f"{cls.__name__}.{name} hides Actor.{name}", hint="rename it")
+    found: Any = next(iter(typevars_of(cls, "for_key").values()), None)
+    if found is None or isinstance(found, TypeVar):
+        raise InvalidConfiguration(
+            f"the actor {cls.__name__} does not name the type of its state",
+            hint=f"write `class {cls.__name__}(Actor[State])`, or Actor[None] if it has none",
+        )
+    try:
+        found()
+    except (TypeError, ValueError) as error:
+        raise InvalidConfiguration(
+            f"a new {cls.__name__} starts with the state {type_name(found)}(), which fails: {error}",
+            hint="use a class whose fields all have defaults",
+        ) from None
+    return found

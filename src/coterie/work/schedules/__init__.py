@@ -1,0 +1,1 @@
+"""Schedules: functions that run at set times, once in the whole cluster."""

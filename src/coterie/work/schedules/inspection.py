@@ -1,0 +1,73 @@
+"""All schedules of an app: when each is due, which node runs it now, and how its latest ticks ended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from ...kernel import read_all
+from ...state.coordination.coordination import Coordination
+from .machine import Record, Run, RunStatus, read_record
+from .schedule import Job
+
+__all__ = ["JobState", "job_states"]
+
+
+class JobState(msgspec.Struct, frozen=True):
+    """One schedule as it was found. Times are in seconds since 1970."""
+
+    job: Job
+    record: Record | None
+    """None if no node of the app has run yet."""
+    alive: frozenset[float]
+    """The ticks that a live node is running."""
+    next_tick: float
+    """The first tick that is not decided yet. It lies in the past if no node is up, or if it is queued."""
+
+    @property
+    def history(self) -> tuple[Run, ...]:
+        """The latest ticks, the newest last."""
+        return () if self.record is None else self.record.runs
+
+    @property
+    def paused(self) -> bool:
+        """Whether no further tick begins until somebody resumes the schedule."""
+        return self.record is not None and self.record.paused
+
+    @property
+    def running(self) -> list[Run]:
+        """The runs under way."""
+        return [run for run in self.history if run.status is RunStatus.RUNNING]
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """How many ticks of the history have each status."""
+        found: dict[str, int] = {}
+        for run in self.history:
+            found[run.status.value] = found.get(run.status.value, 0) + run.count
+        return found
+
+    def orphaned(self, run: Run) -> bool:
+        """Whether the node that was running this tick has died, so that another one will take it over."""
+        return run.status is RunStatus.RUNNING and run.tick not in self.alive
+
+
+async def job_states(here: Coordination, jobs: Iterable[Job]) -> list[JobState]:
+    """Read the state of each of `jobs`. Raises `Unavailable` when the Store cannot be read."""
+    now = here.clock.time()
+    return [await _state(here, job, now) for job in jobs]
+
+
+async def _state(here: Coordination, job: Job, now: float) -> JobState:
+    record: Record | None = None
+    alive: set[float] = set()
+    prefix = job.prefix(here)
+    for entry in await read_all(here.store, prefix):
+        kind, _, text = entry.key[len(prefix) :].partition("/")
+        if kind == "record":
+            record = read_record(entry.value)
+        elif kind == "alive":
+            alive.add(float(text))
+    decided = now if record is None or record.paused else record.tick
+    return JobState(job, record, frozenset(alive), job.schedule.next_after(decided))

@@ -1,0 +1,311 @@
+"""What happens to each tick of a schedule: the decisions, without I/O.
+
+The Store has one record for each schedule: the last tick that was decided, and how the latest ones ended. A
+node that finds a tick due replaces the record on the condition that it is unchanged, so exactly one node
+decides each tick. While a run is under way, a key beside the record lives under the lease of its node. If the
+record says `running` and there is no such key, the node has died.
+
+    (not due) --due--> running --returned--> done
+       |                  |----raised------> failed
+       |                  '-its node died--> running, a further attempt; or crashed
+       |--too late-----------------------------------> missed
+       '--another run is still under way-------------> skipped
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable, Set
+from typing import Literal, TypeAlias
+
+import msgspec
+
+from ...errors import DeadlineExceeded, InvalidConfiguration, Overloaded, RateLimited, Unavailable
+from ...ports.background import backoff_s
+from ...ports.codec import record_decoder
+from ...ports.store import ABSENT, Batch
+from .cron import Schedule, due
+
+__all__ = [
+    "Crashed",
+    "Decided",
+    "JobPolicy",
+    "Missed",
+    "Overlap",
+    "Record",
+    "Run",
+    "RunStatus",
+    "ScheduleView",
+    "Wait",
+    "decide",
+    "finished",
+    "read_record",
+]
+
+Missed: TypeAlias = Literal["skip", "latest", "all"]
+Overlap: TypeAlias = Literal["skip", "queue", "allow"]
+Crashed: TypeAlias = Literal["again", "leave"]
+
+_PASSING = (Unavailable, Overloaded, RateLimited, DeadlineExceeded, TimeoutError, ConnectionError)
+"""Errors that may be over when the function runs again."""
+_MOST_DUE = 1000
+_KEEP = 50
+_SKEW_S = 5.0
+"""By how much the clocks of two nodes may differ before one of them counts as wrong."""
+_MOST_ATTEMPTS = 10
+"""A function that kills its node must not kill one node after the other."""
+
+
+class RunStatus(enum.StrEnum):
+    """How a tick ended, or that it is running."""
+
+    RUNNING = "running"
+    DONE = "done"
+    FAILED = "failed"
+    """The function raised."""
+    CRASHED = "crashed"
+    """Its node died or lost its lease, and the policy does not run it again."""
+    MISSED = "missed"
+    """No node was up in time. One entry stands for all such ticks in a row."""
+    SKIPPED = "skipped"
+    """Another run was still under way."""
+
+
+class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A tick and how it ended. Times are in seconds since 1970, by the clock of the node."""
+
+    tick: float
+    status: RunStatus
+    node: str = ""
+    started: float = 0.0
+    ended: float = 0.0
+    attempt: int = 1
+    """Greater than 1 if nodes have died while they ran it."""
+    tries: int = 1
+    """How often the last node has run it: more than once if it failed for a passing reason."""
+    count: int = 1
+    """How many ticks this stands for; more than one only if they were missed."""
+    error: str = ""
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """The record of a schedule in the Store."""
+
+    tick: float
+    """The last tick that was decided."""
+    runs: tuple[Run, ...] = ()
+    """The latest ticks, the newest last."""
+    at: float = 0.0
+    """When the tick was decided, by the clock of the node that did; 0 in records of older versions."""
+    node: str = ""
+    """The node that decided it."""
+    paused: bool = False
+    """Whether no further tick begins."""
+    requested: float | msgspec.UnsetType = msgspec.UNSET
+    """When somebody asked for an extra run that has not begun yet. That time is its tick."""
+
+
+read_record: Callable[[bytes], Record] = record_decoder(Record, "a schedule")
+"""Return the record in an entry of the Store; raise `CorruptData` if there is none."""
+
+
+class ScheduleView(msgspec.Struct):
+    """The record of a schedule and its runs under way, as one node knows them."""
+
+    record: Record | None = None
+    version: int = ABSENT
+    alive: dict[float, int] = msgspec.field(default_factory=dict)
+    """The version of each run's key, by its tick."""
+
+    def apply(self, batch: Batch, prefix: str) -> None:
+        """Take over a batch from a watch of `prefix`, except for what this node has changed since."""
+        if batch.snapshot:
+            self.alive = {tick: version for tick, version in self.alive.items() if version > batch.revision}
+            newer = self.version > batch.revision
+            if not newer and not any(change.key == f"{prefix}record" for change in batch.changes):
+                self.record, self.version = None, ABSENT
+        for change in batch.changes:
+            kind, _, text = change.key[len(prefix) :].partition("/")
+            if kind == "record":
+                if change.value is None:
+                    self.record, self.version = None, ABSENT
+                elif change.version > self.version:
+                    self.record, self.version = read_record(change.value), change.version
+            elif change.value is None:
+                self.alive.pop(float(text), None)
+            else:
+                self.alive[float(text)] = change.version
+
+
+class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """What happens to a tick when no node is up, when another run is under way, or when its node dies."""
+
+    missed: Missed = "latest"
+    """Ticks that are too late: `skip` them all, run only the `latest`, or run `all` (the last 1,000)."""
+    overlap: Overlap = "skip"
+    """A tick that is due while another run is under way: `skip` it, `queue` it, or `allow` both at once."""
+    crashed: Crashed = "again"
+    """A run whose node died: run it `again` on another node, or `leave` it."""
+    grace_s: float = 60.0
+    """A tick that is late by more than this is missed."""
+    tries: int = 10
+    """How often a run is tried that fails for a passing reason, such as an engine that changes its leader.
+    The pauses between tries double from 1 s up to a minute, so that ten take about five minutes."""
+
+    def __post_init__(self) -> None:
+        for name, allowed in (
+            ("missed", ("skip", "latest", "all")),
+            ("overlap", ("skip", "queue", "allow")),
+            ("crashed", ("again", "leave")),
+        ):
+            if getattr(self, name) not in allowed:
+                raise InvalidConfiguration(
+                    f"{name} is one of {', '.join(allowed)}, not {getattr(self, name)!r}"
+                )
+        if not 0 <= self.grace_s <= 86400 * 366:
+            raise InvalidConfiguration(f"grace_s must be between 0 and 366 days, not {self.grace_s}")
+        if not 1 <= self.tries <= 1000:
+            raise InvalidConfiguration(f"tries must be between 1 and 1,000, not {self.tries}")
+
+    def pause_s(self, error: BaseException, tries: int) -> float | None:
+        """Return how long to wait after a run has failed `tries` times; None if it has failed for good."""
+        if tries >= self.tries or not isinstance(error, _PASSING):
+            return None
+        return backoff_s(tries, first_s=1.0, longest_s=60.0)
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """There is nothing to decide before `until`, in seconds since 1970, unless something changes."""
+
+    until: float
+
+
+class Decided(msgspec.Struct, frozen=True):
+    """Replace the record by `record`; if that succeeds, begin `run`."""
+
+    record: Record
+    run: Run | None
+    dead: Run | None = None
+    """A run that has crashed for good: demand that its key is really gone."""
+
+
+def decide(
+    schedule: Schedule,
+    policy: JobPolicy,
+    record: Record | None,
+    alive: Set[float],
+    *,
+    now: float,
+    node: str,
+    known_s: float = 0.0,
+    followed: bool = False,
+) -> Wait | Decided:
+    """Return what `node` should do at `now`, given the record and the ticks whose runs are `alive`.
+
+    The node has known the record for `known_s`, and `followed` it: it was there when the tick was decided.
+    """
+    if record is None:
+        return Decided(Record(tick=now), None)  # A new schedule: earlier ticks do not count.
+    for run in record.runs:
+        if run.status is RunStatus.RUNNING and run.tick not in alive:
+            return _after_a_crash(policy, record, run, now, node)
+    if record.requested is not msgspec.UNSET:
+        run = Run(tick=record.requested, status=RunStatus.RUNNING, node=node, started=now)
+        return Decided(
+            msgspec.structs.replace(_record(record.tick, [*record.runs, run]), paused=record.paused), run
+        )
+    if record.paused:
+        return Wait(math.inf)
+    clocks = _compare_clocks(schedule, record, now=now, node=node, known_s=known_s, followed=followed)
+    if clocks is not None:
+        return clocks
+    ticks, cut = due(schedule, record.tick, now, most=_MOST_DUE)
+    over = {run.tick for run in record.runs if run.status is not RunStatus.MISSED}
+    ticks = [tick for tick in ticks if tick not in over]  # Decided before a clock was set back.
+    if not ticks:
+        return Wait(schedule.next_after(max(record.tick, now)))
+    decided = _decide_due(policy, record, ticks, cut, alive=alive, now=now, node=node)
+    return decided or Wait(schedule.next_after(now))
+
+
+def _compare_clocks(
+    schedule: Schedule, record: Record, *, now: float, node: str, known_s: float, followed: bool
+) -> Wait | Decided | None:
+    """Return what to do if this node's clock differs from that of the node that decided last."""
+    theirs = record.at + known_s  # What their clock shows now, or more if all nodes were down meanwhile.
+    if not record.at or (theirs - _SKEW_S <= now and not (followed and now > theirs + _SKEW_S)):
+        return None
+    silent_from = schedule.next_after(record.tick) + _SKEW_S
+    if node != record.node and theirs < silent_from:
+        return Wait(now + silent_from - theirs)  # One clock is wrong: the others continue while they can.
+    if now > theirs:
+        return None
+    # The other clock was ahead. Go on by this one, from the moment of that decision.
+    return Decided(msgspec.structs.replace(record, tick=now - known_s), None)
+
+
+def _decide_due(
+    policy: JobPolicy,
+    record: Record,
+    ticks: list[float],
+    cut: bool,
+    *,
+    alive: Set[float],
+    now: float,
+    node: str,
+) -> Decided | None:
+    """Return what becomes of the ticks that are due; None if they wait until the run under way has ended."""
+    late = [tick for tick in ticks if now - tick > policy.grace_s]
+    wanted = ticks
+    if policy.missed == "skip" or (policy.missed == "latest" and len(late) < len(ticks)):
+        wanted = ticks[len(late) :]
+    elif policy.missed == "latest":
+        wanted = ticks[-1:]
+    missed = ticks[: len(ticks) - len(wanted)]
+    runs = list(record.runs)
+    if missed or cut:
+        runs.append(
+            Run(tick=missed[-1] if missed else ticks[0], status=RunStatus.MISSED, count=max(1, len(missed)))
+        )
+    if not wanted:
+        return Decided(_record(ticks[-1], runs), None)
+    tick = wanted[0]
+    if alive and policy.overlap != "allow":
+        # Missed ticks wait for their turn: they were due before the run under way began.
+        if policy.overlap == "queue" or (policy.missed == "all" and tick in late):
+            if not missed:
+                return None
+            return Decided(_record(missed[-1], runs), None)
+        runs.append(Run(tick=tick, status=RunStatus.SKIPPED, node=node, started=now))
+        return Decided(_record(tick, runs), None)
+    run = Run(tick=tick, status=RunStatus.RUNNING, node=node, started=now)
+    return Decided(_record(tick, [*runs, run]), run)
+
+
+def _after_a_crash(policy: JobPolicy, record: Record, dead: Run, now: float, node: str) -> Decided:
+    if policy.crashed == "leave" or dead.attempt >= _MOST_ATTEMPTS:
+        over = msgspec.structs.replace(dead, status=RunStatus.CRASHED, ended=now)
+        return Decided(_replaced(record, dead, over), None, dead)
+    again = Run(tick=dead.tick, status=RunStatus.RUNNING, node=node, started=now, attempt=dead.attempt + 1)
+    return Decided(_replaced(record, dead, again), again)
+
+
+def finished(record: Record, run: Run, now: float, error: str | None, tries: int = 1) -> Record | None:
+    """Return the record with `run` done or failed; None if another node has taken the run over."""
+    if run not in record.runs:
+        return None
+    status = RunStatus.DONE if error is None else RunStatus.FAILED
+    ended = msgspec.structs.replace(run, status=status, ended=now, error=(error or "")[:500], tries=tries)
+    return _replaced(record, run, ended)
+
+
+def _replaced(record: Record, old: Run, new: Run) -> Record:
+    return msgspec.structs.replace(
+        record, runs=tuple(new if run is old or run == old else run for run in record.runs)
+    )
+
+
+def _record(tick: float, runs: list[Run]) -> Record:
+    running = [run for run in runs[:-_KEEP] if run.status is RunStatus.RUNNING]
+    return Record(tick=tick, runs=(*running, *runs[-_KEEP:]))

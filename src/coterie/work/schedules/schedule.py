@@ -1,0 +1,377 @@
+"""`@app.every` and `@app.cron`: functions that run once for each tick in the whole cluster.
+
+`schedule_machine.decide` says what happens to a tick; this module reads and writes the record of a schedule,
+and runs the function.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from ...errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
+from ...kernel import Attempts, Execution, Journal, Startable, follow
+from ...kernel.names import quoted
+from ...kernel.telemetry.logs import redact, unexpected
+from ...kernel.telemetry.tracing import Span, entered
+from ...ports.background import Background, cancel_and_wait, wait_at_most
+from ...ports.context import CURRENT
+from ...ports.store import ABSENT, Batch, Check, Commit, Put, version_of
+from ...state.coordination.coordination import Coordination, bound
+from ...state.coordination.lease import Lease
+from ...state.coordination.names import checked_name
+from .cron import Schedule, due
+from .machine import (
+    Decided,
+    JobPolicy,
+    Record,
+    Run,
+    RunStatus,
+    ScheduleView,
+    Wait,
+    decide,
+    finished,
+    read_record,
+)
+
+__all__ = ["Job", "JobRunner", "Tick"]
+
+_log = logging.getLogger("coterie.coordination")
+_encode = msgspec.msgpack.Encoder().encode
+
+_LONGEST_SLEEP_S = 60.0
+"""The wall clock may be set at any time, so a node looks at it at least this often."""
+_MOST_DELETED = 64
+"""How many records of steps are deleted with the end of a run. Others vanish with their lease."""
+_MOST_BACKFILLED = 10_000
+_AT_ONCE = 100
+"""How many runs `backfill` starts at the same time."""
+_STAGGER_S = 0.2
+"""Nodes that did not run the last tick wait for up to this time, so that not all of them write at once."""
+
+
+class Tick(Lease):
+    """The lease of a run of a scheduled function: `put(..., fence=tick)` fails once another node runs it."""
+
+    due: float = 0.0
+    """When the tick was due, in seconds since 1970."""
+    attempt: int = 1
+    """Greater than 1 if a node has died while it ran this tick."""
+
+
+class Job:
+    """A function or a workflow with a schedule, from `app.every` or `app.cron`. Calling it runs the function.
+
+    Of a workflow, each tick starts a run whose id is the time of the tick, and waits for its result. So there
+    is one run for each tick, whichever node dies.
+    """
+
+    def __init__(
+        self, name: str, function: Callable[..., Awaitable[object]], schedule: Schedule, policy: JobPolicy
+    ) -> None:
+        self.name: str = checked_name("a scheduled function", name)
+        self.function: Callable[..., Awaitable[object]] = function
+        self.schedule: Schedule = schedule
+        self.policy: JobPolicy = policy
+        parameters = len(inspect.signature(function).parameters)
+        if parameters > 1:
+            raise InvalidConfiguration(
+                f"{name} is run on a schedule, so it takes no parameters, or one: the tick; not {parameters}"
+            )
+        self._takes_tick = parameters == 1
+        workflow: object = function
+        self._start = workflow.on_schedule(name) if isinstance(workflow, Startable) else None
+
+    def __repr__(self) -> str:
+        return f"Job({self.name!r}, {self.schedule})"
+
+    async def __call__(self, *args: Any) -> object:
+        return await self.function(*args)
+
+    async def run(self, tick: Tick) -> object:
+        """Run the function for a tick."""
+        if self._start is not None:
+            return await (await self._start(tick.due)).result()
+        return await (self.function(tick) if self._takes_tick else self.function())
+
+    async def history(self) -> list[Run]:
+        """Return how the latest ticks ended, the newest last."""
+        entry = await bound().store.get(f"{self.prefix(bound())}record")
+        return [] if entry is None else list(read_record(entry.value).runs)
+
+    async def pause(self) -> None:
+        """Begin no further tick, on any node, until `resume`. Runs under way continue."""
+        await self._pause(paused=True)
+
+    async def resume(self) -> None:
+        """Go on with the next tick. Those that were due meanwhile are over; of workflows, see `backfill`."""
+        await self._pause(paused=False)
+
+    async def trigger(self) -> None:
+        """Have a node begin one extra run now, even while the schedule is paused. Does not wait for it.
+
+        Raises `Conflict` if a run is under way, unless the policy allows overlaps.
+        """
+
+        def request(record: Record, now: float) -> Record:
+            if self.policy.overlap != "allow" and any(run.status is RunStatus.RUNNING for run in record.runs):
+                raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
+            return msgspec.structs.replace(record, requested=round(now, 6))  # As exact as the key of a run.
+
+        await self._change(request)
+
+    async def _pause(self, *, paused: bool) -> None:
+        def switch(record: Record, now: float) -> Record:
+            if record.paused == paused:
+                return record
+            return msgspec.structs.replace(record, paused=paused, tick=max(record.tick, now))
+
+        await self._change(switch)
+
+    async def _change(self, change: Callable[[Record, float], Record]) -> None:
+        here = bound()
+        key = f"{self.prefix(here)}record"
+        async for _ in Attempts(here.entropy):
+            entry, now = await here.store.get(key), here.clock.time()
+            record = change(Record(tick=now) if entry is None else read_record(entry.value), now)
+            try:
+                await here.store.commit(
+                    Commit((Put(key, _encode(record)),), (), (Check(key, version_of(entry)),))
+                )
+            except Conflict:
+                continue
+            return
+        raise Conflict(f"the schedule {self.name!r} changed during each attempt to update it")
+
+    async def backfill(self, since: datetime, until: datetime) -> int:
+        """Start the runs of a workflow for the ticks from `since` to before `until` that have none.
+
+        Returns how many ticks there are. Runs that ended more than a week ago are forgotten, so they start
+        again. Raises `InvalidArgument` for a function that is no workflow, times without a time zone or in
+        the future, and more than 10,000 ticks.
+        """
+        start = self._start
+        if start is None:
+            raise InvalidArgument(
+                f"{self.name!r} runs a function, and only the runs of a workflow can be started later",
+                hint="declare the function with @app.workflow, too",
+            )
+        now = bound().clock.time()
+        if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
+            raise InvalidArgument(f"from {since} to {until} is no past time with a time zone")
+        first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
+        ticks, cut = due(self.schedule, first, last, most=_MOST_BACKFILLED)
+        if cut:
+            raise InvalidArgument(
+                f"{self.name!r} has more than {_MOST_BACKFILLED:,} ticks from {since} to {until}",
+                hint="do it in parts",
+            )
+        for part in range(0, len(ticks), _AT_ONCE):
+            await asyncio.gather(*map(start, ticks[part : part + _AT_ONCE]))
+        return len(ticks)
+
+    def prefix(self, here: Coordination) -> str:
+        """Return what the keys of this job begin with."""
+        return f"{here.app}/schedule/{quoted(self.name)}/"
+
+
+class JobRunner:
+    """Competes with the other nodes for each tick of one job, and runs the job for those that it wins."""
+
+    def __init__(self, job: Job, here: Coordination, *, longest_sleep_s: float = _LONGEST_SLEEP_S) -> None:
+        self._job = job
+        self._here = here
+        self._prefix = job.prefix(here)
+        self._longest_sleep_s = longest_sleep_s
+        self._view = ScheduleView()
+        self._known_at = 0.0
+        self._known_since_s = 0.0
+        self._followed = False
+        self._changed = asyncio.Event()
+        self._runs: list[asyncio.Task[None]] = []
+
+    async def run(self) -> None:
+        """Decide tick after tick, forever. When it is cancelled, it cancels the runs under way."""
+        background = Background(self._here.entropy.random)
+        background.run(f"the view of the schedule {self._job.name!r}", self._follow)
+        try:
+            await self._changed.wait()
+            while True:
+                self._changed.clear()
+                try:
+                    await self._step()
+                except (Conflict, LeaseLost):  # Another node was first; the watch brings its record.
+                    await wait_at_most(self._changed, 1.0)
+                except CoterieError as error:
+                    _log.warning("the schedule of %r waits for the store: %s", self._job.name, error)
+                    await wait_at_most(self._changed, 1.0)
+        finally:
+            await background.stop()
+            await cancel_and_wait(tuple(self._runs))
+
+    async def _follow(self) -> None:
+        def apply(batch: Batch) -> None:
+            self._view.apply(batch, self._prefix)
+            self._note_decision(followed=not batch.snapshot)
+            self._changed.set()
+
+        await follow(self._here.store, self._prefix, apply)
+
+    def _note_decision(self, *, followed: bool) -> None:
+        """Remember since when this node knows the last decision, by a clock that nobody sets."""
+        record = self._view.record
+        if record is not None and record.at != self._known_at:
+            self._known_at, self._followed = record.at, followed
+            self._known_since_s = self._here.clock.boottime()
+
+    async def _step(self) -> None:
+        """Wait for the next tick, or decide one that is due."""
+        here, view = self._here, self._view
+        now = here.clock.time()
+        action = self._decide(now)
+        if isinstance(action, Wait):
+            wait_s = min(max(action.until - now, 0.001), self._longest_sleep_s)
+            await wait_at_most(self._changed, wait_s)
+            return
+        if not self._ran_last():
+            await wait_at_most(self._changed, _STAGGER_S * here.entropy.random())
+            if self._changed.is_set():
+                return
+            action = self._decide(here.clock.time())
+            if isinstance(action, Wait):
+                return
+        record = msgspec.structs.replace(action.record, at=here.clock.time(), node=here.node)
+        check = Check(self._prefix + "record", view.version)
+        put = Put(self._prefix + "record", _encode(record))
+        if action.run is None:
+            dead = () if action.dead is None else (Check(self._key(action.dead), ABSENT),)
+            view.version = await here.store.commit(Commit((put,), (), (check, *dead)))
+        else:
+            view.version = await self._begin(action.run, put, check)
+        view.record = record
+        self._note_decision(followed=True)
+
+    async def _begin(self, run: Run, record: Put, unchanged: Check) -> int:
+        """Write the record together with a key for `run`, and start the function; return the version."""
+        session = await self._here.queues.sessions.current()
+        key = self._key(run)
+        commit = Commit((record, Put(key, b"", session.lease)), (), (unchanged, Check(key, ABSENT)))
+        version = await session.commit(key, commit)
+        self._view.alive[run.tick] = version
+        # Runs that may overlap do not end each other's right to write.
+        fence = f"{self._prefix}run" if self._job.policy.overlap != "allow" else None
+        tick = Tick(self._job.name, session, key, version, fence=fence)
+        tick.due, tick.attempt = run.tick, run.attempt
+        running = asyncio.create_task(self._run(run, tick), name=f"coterie-schedule-{self._job.name}")
+        self._runs.append(running)
+        running.add_done_callback(self._runs.remove)
+        tick.when_lost(lambda: _cancel(running))
+        session.attach(key, tick.lose, version)  # Calls `lose` at once if the lease was lost meanwhile.
+        return version
+
+    def _decide(self, now: float) -> Wait | Decided:
+        view, job = self._view, self._job
+        return decide(
+            job.schedule,
+            job.policy,
+            view.record,
+            view.alive.keys(),
+            now=now,
+            node=self._here.node,
+            known_s=self._here.clock.boottime() - self._known_since_s,
+            followed=self._followed,
+        )
+
+    def _key(self, run: Run) -> str:
+        """Return the key that lives for as long as the run does."""
+        return f"{self._prefix}alive/{run.tick:.6f}"
+
+    def _ran_last(self) -> bool:
+        record = self._view.record
+        return record is not None and bool(record.runs) and record.runs[-1].node == self._here.node
+
+    def _span(self, attempt: int) -> Span | None:
+        """Start a trace for one attempt, if it is sampled."""
+        tracer, name = self._here.operations.tracer, f"job {self._job.name}"
+        return (
+            tracer.start(name, "internal", {"coterie.attempt": attempt})
+            if tracer and tracer.samples(name)
+            else None
+        )
+
+    async def _run(self, run: Run, tick: Tick) -> None:
+        """Run the function until it succeeds or fails for good, and write down how it ended."""
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - `_begin` has made it
+        execution, tries, failure = self._execution(tick), 0, ""
+        pause_s: float | None = 0.0
+        while pause_s is not None:
+            try:
+                await asyncio.sleep(pause_s)
+                tries += 1
+                execution = self._execution(tick)
+                span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
+                CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
+                if (sessions := CURRENT.get().bindings.get("sessions")) is not None:
+                    CURRENT.get().session = sessions.start()
+                with (
+                    entered(span),
+                    self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
+                ):
+                    operation.result = await self._job.run(tick)
+                failure, pause_s = "", None
+            except (Exception, asyncio.CancelledError) as error:
+                if isinstance(error, asyncio.CancelledError) and task.cancelling():
+                    # The lease was lost, or the node leaves. Other nodes find a run without its key.
+                    if not tick.reason:
+                        tick.session.delete(tick.key)
+                    tick.end()
+                    raise
+                failure = redact(f"{type(error).__name__}: {error}")
+                pause_s = self._job.policy.pause_s(error, tries)
+                name, cause = self._job.name, unexpected(error)
+                if pause_s is None:
+                    _log.error("%r failed: %s", name, failure, exc_info=cause)
+                else:
+                    _log.warning("%r failed; retrying in %g s: %s", name, pause_s, failure, exc_info=cause)
+            CURRENT.get().span = None
+        tick.session.detach(tick.key)
+        tick.end()
+        while True:
+            if await self._finish(run, tick, failure, tries, execution.records):
+                return
+            await asyncio.sleep(0.05 + 0.2 * self._here.entropy.random())
+
+    def _execution(self, tick: Tick) -> Execution:
+        """Return the journal of a tick: the same one for each node that runs it, and each time."""
+        here = self._here
+        prefix = f"{here.app}/journal/schedule/{quoted(self._job.name)}/{tick.due:.6f}/"
+        return Execution(
+            Journal(here.store, prefix, owner=tick, lease=here.retention.lease, payloads=here.results)
+        )
+
+    async def _finish(self, run: Run, tick: Tick, failure: str, tries: int, journal: tuple[str, ...]) -> bool:
+        """Write down how a run ended, unless another node has taken it over; return False to try again."""
+        here, key = self._here, self._prefix + "record"
+        try:
+            entry = await here.store.get(key)
+            record = None if entry is None else read_record(entry.value)
+            ended = (
+                None if record is None else finished(record, run, here.clock.time(), failure or None, tries)
+            )
+            if entry is not None and ended is not None:
+                put, check = Put(key, _encode(ended)), Check(key, entry.version)
+                await here.store.commit(Commit((put,), (tick.key, *journal[:_MOST_DELETED]), (check,)))
+        except (Conflict, Unavailable):
+            return tick.session.ended
+        return True
+
+
+def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()

@@ -1,0 +1,123 @@
+"""How a node runs workflows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from ...errors import CoterieError
+from ...kernel import Block, Declarations, NodeConfig, Requirement, Runtime, read_all
+from ...kernel.telemetry import Family, Key, Reading, gauge, gauges
+from ...ports.background import Background
+from ...ports.store import Entry
+from ...ports.usage import Usage
+from .keys import Keys
+from .runner import Runner
+from .runs import Runs
+from .workflow import Workflow
+
+__all__ = ["WorkflowBlock"]
+
+_SAMPLE_S = 30.0
+_MAX_COUNTED = 1000
+
+
+class WorkflowBlock(Block):
+    """Runs the workflows of an app."""
+
+    name = "workflows"
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__(runtime)
+        self._runner: Runner | None = None
+        self._background = Background(runtime.ports.entropy.random)
+        self._sampling: asyncio.Task[None] | None = None
+        self._parked: dict[Key, float] = {}
+        self._queued: dict[Key, float] = {}
+        self._places: dict[str, Usage] = {}
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        yield Requirement(what=f"the app {app.name!r}, which declares workflows,", several_keys=True)
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        return config.runs_s if entry.key.startswith(Keys(app).all) else 0.0
+
+    async def open(self) -> None:
+        workflows = self.runtime.app.declared(Workflow)
+        if self.runtime.node:
+            self._runner = Runner(self.runtime, workflows)
+            self.runtime.workflows = tuple(sorted(workflows))
+        self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
+
+    async def prepare(self) -> None:
+        if self._runner is not None:
+            self._runner.prepare()
+
+    async def run(self) -> None:
+        if self._runner is not None:
+            self._runner.run()
+
+    async def retire(self) -> None:
+        if self._runner is not None:
+            await self._runner.retire()
+
+    async def drain(self, timeout_s: float) -> None:
+        if self._runner is not None:
+            await self._runner.drain(timeout_s)
+
+    async def leave(self) -> None:
+        await self.close()  # Other nodes take over the runs as soon as this one has left the cluster.
+
+    async def close(self) -> None:
+        if self._runner is not None:
+            await self._runner.close()
+        await self._background.stop()
+
+    def readings(self) -> Iterable[tuple[Key, Reading]]:
+        if self._runner is not None:
+            runs = Counter(run.head.workflow for run in self._runner.runs.values())
+            for name, meter in self._runner.meters.items():
+                yield ("workflow", name), meter.reading(runs[name])
+
+    def queues(self) -> Iterable[Usage]:
+        return () if self._runner is None else (self._runner.usage, *self._places.values())
+
+    def collect(self) -> Iterable[Family]:
+        if (runner := self._runner) is None:
+            return
+        if self._sampling is None and not runner.leaving:  # It costs reads, so the first scrape starts it.
+            self._sampling = self._background.run("counting runs", partial(self._keep_sampling, runner))
+        yield runner.events.family()
+        yield gauge("coterie_workflow_runs", "Runs that this node works on.", len(runner.runs))
+        yield gauges(
+            "coterie_workflows_parked", "Parked runs of the whole app, up to 1,000.", (), self._parked
+        )
+        yield gauges(
+            "coterie_workflows_queued",
+            "Runs of the whole app that wait in a queue, up to 1,000.",
+            ("queue",),
+            self._queued,
+        )
+
+    async def _keep_sampling(self, runner: Runner) -> NoReturn:
+        async def count(prefix: str) -> int:
+            return len((await runner.store.scan(prefix, limit=_MAX_COUNTED)).entries)
+
+        while True:
+            with suppress(CoterieError):  # The last counts stay, so that an outage does not resolve an alert.
+                self._parked[()] = await count(runner.keys.parked)
+                for name, queue in runner.queues.items():
+                    self._queued[name,] = await count(runner.keys.queue(name))
+                    taken = len(await read_all(runner.store, runner.keys.places(name)))
+                    self._places[name] = Usage("workflow_queue", name, taken, queue.concurrency)
+            await asyncio.sleep(_SAMPLE_S)
+
+    def status(self) -> Mapping[str, Any]:
+        """Return how many runs the node works on, if there are any."""
+        return {"runs": len(self._runner.runs)} if self._runner is not None and self._runner.runs else {}

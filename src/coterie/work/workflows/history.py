@@ -1,0 +1,271 @@
+"""Tools for operators: find runs, read their history, fork them, and terminate them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing, suppress
+
+import msgspec
+
+from ...calls.resilience.stepping import within
+from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
+from ...kernel import Attempts, Record, read_all, read_record
+from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store
+from ...ports.wire import to_failure
+from .keys import path_in_index
+from .ownership import OwnedRun
+from .player import Lost
+from .records import (
+    FOREVER_S,
+    UNDO,
+    Cause,
+    Head,
+    Status,
+    encode,
+    past_records,
+    path_of,
+    read_answers,
+    read_detail,
+    read_head,
+    read_past,
+)
+from .runs import Runs
+
+__all__ = [
+    "Filter",
+    "count_runs",
+    "find_runs",
+    "fork",
+    "last_step_at",
+    "queries_of",
+    "read_run",
+    "runs_in_pages",
+    "terminate",
+]
+
+_PAGE = 500
+_TERMINATE_S = 60.0
+_MOST_COPIED = 40
+"""How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB."""
+
+
+class Filter(msgspec.Struct, frozen=True, kw_only=True):
+    """Which runs are wanted."""
+
+    statuses: tuple[Status, ...] = (Status.PARKED, Status.RUNNING, Status.DUE)
+    workflow: str = ""
+    """A workflow, or one version of it: `checkout@1`."""
+    attributes: Mapping[str, str] = {}
+    """What they were started with."""
+    search: str = ""
+    """Text that the name of the run contains."""
+
+    def takes(self, head: Head) -> bool:
+        """Return whether a run is wanted."""
+        name, _, version = self.workflow.partition("@")
+        return (
+            head.status in self.statuses
+            and (not name or head.workflow.partition("@")[0] == name)
+            and (not version or str(head.version) == version)
+            and self.search in head.path
+            and self.attributes.items() <= head.attributes.items()
+        )
+
+
+async def find_runs(
+    runs: Runs, wanted: Filter, *, limit: int = 100, may: Callable[[Head], bool] = lambda _head: True
+) -> list[Head]:
+    """Return at most `limit` runs for which `may` holds. Of those that have ended, the latest come first."""
+    found: list[Head] = []
+    async with aclosing(runs_in_pages(runs, wanted)) as pages:
+        async for page in pages:
+            found += filter(may, page)
+            if len(found) >= limit:
+                break
+    return found[:limit]
+
+
+async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head], None]:
+    """Yield the runs in parts of up to 500, each run once, whatever becomes of it meanwhile.
+
+    An index leads to those with a status or an attribute, without a look at all others.
+    """
+    keys = runs.keys
+    indexes = [prefix for status in wanted.statuses for prefix in _indexes(runs, status)]
+    if wanted.attributes:  # One index is enough: the filter looks at the others.
+        indexes = [keys.attribute(*next(iter(wanted.attributes.items())))]
+    beginning = f"{name}/" if (name := wanted.workflow.partition("@")[0]) else ""
+    seen: set[str] = set()
+    for prefix in indexes:
+        async for entries in _pages(runs.store, prefix):
+            paths = [path for entry in entries if wanted.search in (path := path_in_index(entry.key))]
+            new = [path for path in paths if path.startswith(beginning) and path not in seen]
+            heads = await asyncio.gather(*(runs.store.get(keys.head(path)) for path in new))
+            found = [read_head(entry.value) for entry in heads if entry is not None]
+            if page := [head for head in found if wanted.takes(head)]:
+                seen.update(head.path for head in page)
+                yield page
+
+
+async def count_runs(runs: Runs, status: Status, *, limit: int) -> int:
+    """Count the runs with a status, up to `limit`. This reads only their index."""
+    count = 0
+    for prefix in _indexes(runs, status):
+        async for entries in _pages(runs.store, prefix):
+            if (count := count + len(entries)) >= limit:
+                return limit
+    return count
+
+
+def _indexes(runs: Runs, status: Status) -> tuple[str, ...]:
+    keys = runs.keys
+    if status is Status.DUE:
+        return keys.due, keys.queues
+    return ({Status.PARKED: keys.parked, Status.RUNNING: keys.owned}.get(status, keys.ended(status)),)
+
+
+async def _pages(store: Store, prefix: str) -> AsyncIterator[tuple[Entry, ...]]:
+    after, more = "", True
+    while more:
+        page = await store.scan(prefix, after=after, limit=_PAGE)
+        if page.entries:
+            yield page.entries
+            after = page.entries[-1].key
+        if more := page.more:
+            await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
+
+
+async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, Record]]:
+    """Return a run with its arguments and its result, and the records of its last turn by position."""
+    payloads = runs.payloads(path)
+    async for _ in Attempts(runs.entropy):
+        head = await runs.read(path)
+        records = dict(await _past_of(runs, head))
+        after = await runs.read(path)
+        if (after.turn, after.has_ended) == (head.turn, head.has_ended):
+            arguments, result = await payloads.read(after.arguments), await payloads.read(after.result)
+            return msgspec.structs.replace(after, arguments=arguments, result=result), records
+    raise Conflict(f"the run {path} changed during each attempt to read it", hint="try again")
+
+
+async def _past_of(runs: Runs, head: Head) -> list[tuple[str, Record]]:
+    """Return the records of a run, or of its last turn, with their positions, in the order of its calls."""
+    payloads = runs.payloads(head.path)
+    if head.has_ended:
+        entry = await runs.store.get(runs.keys.past(head.path))
+        return [] if entry is None else read_past(await payloads.read(entry.value))
+    prefix, records = runs.keys.journal(head.path, head.turn), {}
+    for entry in await read_all(runs.store, prefix):
+        record = read_record(entry.value)
+        result = await payloads.read(record.result)
+        records[entry.key[len(prefix) :]] = msgspec.structs.replace(record, result=result)
+    return past_records(records)
+
+
+async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
+    """Return a run's answers to queries, by name."""
+    entry = await runs.store.get(runs.keys.answers(path))
+    answers = {} if entry is None else read_answers(entry.value)
+    return {name: await runs.payloads(path).read(value) for name, value in answers.items()}
+
+
+async def last_step_at(runs: Runs, head: Head) -> float:
+    """Return when a run that is in progress has ended its last step, or when it began."""
+    last = max(head.began, head.created)  # A fork has begun before it was created.
+    async for entries in _pages(runs.store, runs.keys.journal(head.path, head.turn)):
+        details = (read_record(entry.value).detail for entry in entries)
+        last = max([last, *(read_detail(detail).at for detail in details if detail)])
+    return last
+
+
+async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
+    """Start a run that begins with what the run `path` has recorded before a step; return its path.
+
+    `step` is its name, or its number if the run has several of that name. The new run never undoes what the
+    other one has done. Raises `InvalidArgument` if there is no such step, and `Conflict` if something before
+    it was undone.
+    """
+    head, records = await read_run(runs, path)
+    steps = {position: record.name for position, record in records.items() if position.isdigit()}
+    found = [position for position, name in steps.items() if step in {name, str(int(position))}]
+    if len(found) != 1:
+        there = ", ".join(f"{int(position)} {name}" for position, name in steps.items())
+        raise InvalidArgument(
+            f"the run {path} has {len(found) or 'no'} steps {step!r}",
+            hint=f"name one by its number: {there or 'it has done none'}",
+        )
+    before = [(position, record) for position, record in records.items() if position[:6] < found[0]]
+    if undone := [record.name for position, record in before if position.endswith(UNDO)]:
+        raise Conflict(
+            f"the run {path} has undone a step before {step!r}: {undone[0]}",
+            hint="retry it from the beginning",
+        )
+    new_id = id_ or runs.entropy.identifier()
+    to = path_of(head.workflow, new_id)
+    payloads = runs.payloads(to)
+    now = runs.clock.time()
+    new = Head(
+        workflow=head.workflow,
+        id=new_id,
+        status=Status.PARKED,
+        arguments=await payloads.keep(head.arguments),
+        digest=head.digest,
+        created=now,
+        began=head.began,  # What `now()` returned before the first step.
+        patches=head.patches,
+        queue=head.queue,
+        key=head.key,
+        priority=head.priority,
+        attributes=head.attributes,
+        principal=head.principal,
+        error=f"the steps of {path} were not copied to the end: cancel this run, and fork again",
+    )
+    try:
+        version = await runs.store.commit(runs.keys.change(None, ABSENT, new))
+    except Conflict:
+        raise Conflict(f"the run {to} already exists", hint="give the new one another id") from None
+    prefix = runs.keys.journal(to, 0)
+    puts = []
+    for position, record in before:
+        detail = msgspec.structs.replace(read_detail(record.detail), copied=True)
+        copy = Record(record.name, await payloads.keep(record.result), encode(detail))
+        puts.append(Put(f"{prefix}{position}", encode(copy)))
+    unchanged = (Check(runs.keys.head(to), version),)
+    for first in range(0, len(puts), _MOST_COPIED):
+        await runs.store.commit(Commit(tuple(puts[first : first + _MOST_COPIED]), (), unchanged))
+    await runs.resume(to)
+    return to
+
+
+async def terminate(runs: Runs, path: str) -> bool:
+    """End a run without undoing anything, and return False if it had already ended. Needs no node."""
+    return await within(
+        _terminate(runs, path),
+        asyncio.get_running_loop().time() + _TERMINATE_S,
+        lambda: DeadlineExceeded(f"the run {path} was not terminated in time", hint="try again"),
+    )
+
+
+async def _terminate(runs: Runs, path: str) -> bool:
+    cause = Cause.of(to_failure(Cancelled(f"the run {path} was terminated")))
+    async for _ in Attempts(runs.entropy):
+        head, version = await runs.find(path)
+        if head.has_ended:
+            return False
+        run = OwnedRun(runs, head, version, adopted=True)
+        # First fence the owner and keep other nodes away, so that the journal stops growing.
+        frozen = msgspec.structs.replace(
+            head.released(runs.clock.time() + FOREVER_S),
+            ready=False,
+            queued=False,
+            error="is being terminated; if this lasts, terminate it again",
+        )
+        with suppress(Lost):
+            if await run.replace(frozen, Commit()):
+                await run.load_answers()
+                await run.end(
+                    status=Status.CANCELLED, cause=cause, error="was terminated without being undone"
+                )
+                return True
+    raise Conflict(f"the run {path} changed during each attempt to terminate it")

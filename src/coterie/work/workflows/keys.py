@@ -1,0 +1,141 @@
+"""Under which keys the Store keeps the runs of workflows.
+
+Each run has a head. An index entry says where the run is:
+
+    own/<member>/<run>   a node is working on it
+    queue/<name>/<rank>/<key>/<time>/<run>   it waits for a place in a queue; the lowest rank goes first
+    due/<time>/<run>     it waits for that time
+    due/-<time>/<run>    it has been ready since that time, and waits for a node
+    parked/<run>         it waits for a person
+    ended/<status>/<time>/<run>   it has ended; the latest one comes first
+
+Another one stands for each attribute, `by/<name>/<value>/<run>`, and one for the place that a run has in a
+queue, `place/<queue>/<key>/<run>`.
+"""
+
+from __future__ import annotations
+
+from ...kernel.names import quoted
+from ...ports.store import ABSENT, Check, Commit, Put
+from .queues import HIGHEST
+from .records import LATEST, Head, Status, write_head
+
+__all__ = ["Keys", "joined", "path_in_index"]
+
+
+def path_in_index(key: str) -> str:
+    """Return the name of the run that an index entry is about."""
+    return "/".join(key.rsplit("/", 2)[1:])
+
+
+def joined(*commits: Commit) -> Commit:
+    """Return the commit that does what all of these do, or nothing."""
+    return Commit(
+        tuple(put for commit in commits for put in commit.puts),
+        tuple(key for commit in commits for key in commit.deletes),
+        tuple(dict.fromkeys(check for commit in commits for check in commit.checks)),
+        tuple(fence for commit in commits for fence in commit.fences),
+    )
+
+
+class Keys:
+    """The keys of the runs of an app."""
+
+    def __init__(self, app: str) -> None:
+        self.all: str = f"{app}/workflow/"
+        self.runs: str = f"{self.all}run/"
+        self.owned: str = f"{self.all}own/"
+        self.due: str = f"{self.all}due/"
+        self.parked: str = f"{self.all}parked/"
+        self.queues: str = f"{self.all}queue/"
+        self._ended = f"{self.all}ended/"
+        self._attributes = f"{self.all}by/"
+
+    def head(self, path: str) -> str:
+        """Return the key of a head. It ends with a slash, so that it is not the beginning of another."""
+        return f"{self.runs}{path}/"
+
+    def answers(self, path: str) -> str:
+        """Return the key of a run's answers to queries. A watch of the head covers it too."""
+        return f"{self.runs}{path}/answers"
+
+    def journal(self, path: str, turn: int) -> str:
+        """Return what the keys of the journal of a turn begin with."""
+        return f"{self.all}log/{path}{f'%{turn}' if turn else ''}/"
+
+    def past(self, path: str) -> str:
+        """Return the key of what a run has done, once it has ended."""
+        return f"{self.all}past/{path}/"
+
+    def pieces(self, path: str) -> str:
+        """Return what the keys of the large values of a run begin with."""
+        return f"{self.all}large/{path}/"
+
+    def mail(self, path: str) -> str:
+        """Return the key of the signals that a run has yet to take."""
+        return f"{self.all}signal/{path}/"
+
+    def queue(self, name: str) -> str:
+        """Return what the index entries of the runs in a queue begin with."""
+        return f"{self.queues}{name}/"
+
+    def places(self, queue: str) -> str:
+        """Return what the keys of the taken places of a queue begin with."""
+        return f"{self.all}place/{queue}/"
+
+    def place(self, head: Head) -> str:
+        """Return the key of the place that a run has in its queue, once it has one."""
+        return f"{self.places(head.queue)}{quoted(head.key)}/{head.path}"
+
+    def served(self, queue: str) -> str:
+        """Return the key of the record that says whom a queue has served last."""
+        return f"{self.all}served/{queue}"
+
+    def latest(self, path: str) -> str:
+        """Return the key of the name of the run that was started last for something that is debounced."""
+        return f"{self.all}latest/{path}"
+
+    def ended(self, status: Status) -> str:
+        """Return what the index entries of the runs that have ended like this begin with."""
+        return f"{self._ended}{status}/"
+
+    def attribute(self, name: str, value: str) -> str:
+        """Return what the index entries of the runs with an attribute begin with."""
+        return f"{self._attributes}{name}/{quoted(value)}/"
+
+    def index(self, head: Head) -> str:
+        """Return the key that says where a run is."""
+        path = head.path
+        if head.status is Status.RUNNING:
+            return f"{self.owned}{head.owner}/{path}"
+        if head.status is Status.PARKED:
+            return f"{self.parked}{path}"
+        if head.status is Status.DUE:
+            prefix = (
+                f"{self.due}-" if head.ready else self.due
+            )  # A negative time sorts first, and has passed.
+            if head.queued:
+                prefix = f"{self.queue(head.queue)}{HIGHEST - head.priority:02}/{quoted(head.key)}/"
+            return f"{prefix}{head.due:017.6f}/{path}"
+        return f"{self.ended(head.status)}{LATEST - head.ended:017.6f}/{path}"
+
+    def _indexes(self, head: Head) -> list[str]:
+        """Return all keys that a run has beside its head."""
+        indexes = [self.index(head), head.place] if head.place else [self.index(head)]
+        for name, value in head.attributes.items():
+            indexes.append(self.attribute(name, value) + head.path)
+        return indexes
+
+    def change(self, before: Head | None, version: int, after: Head, *, lease: int = 0) -> Commit:
+        """Return the commit that replaces a head, if it still has this version, and all its indexes."""
+        key = self.head(after.path)
+        old, new = [] if before is None else self._indexes(before), self._indexes(after)
+        kept = () if before is None or before.has_ended else old  # Others get another lease.
+        checks = [Check(key, version)]
+        if after.place and after.place not in old:
+            checks.append(Check(after.place, ABSENT))
+        puts = (
+            Put(key, write_head(after), lease),
+            *[Put(each, b"", lease) for each in new if each not in kept],
+        )
+        return Commit(puts, tuple(each for each in old if each not in new) if old else (), tuple(checks))

@@ -1,0 +1,112 @@
+"""The options for starting a run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from ...errors import InvalidArgument
+from .queues import HIGHEST, Queue
+from .records import LATEST
+
+__all__ = ["OPTIONS", "Options"]
+
+_MOST_ATTRIBUTES = 10
+_LONGEST_NAME = 100
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    """The options that `Workflow.start` describes. Raises `InvalidArgument` for what makes no sense."""
+
+    id: str = ""
+    after_s: float = 0.0
+    at: datetime | None = None
+    queue: Queue | None = None
+    key: str = ""
+    priority: int = 0
+    attributes: Mapping[str, str] = {}
+    debounce_s: float = 0.0
+    longest_s: float = math.inf
+
+    def __post_init__(self) -> None:
+        at, queue = self.at, self.queue
+        if not _is_time(self.after_s) or (self.after_s and at is not None):
+            raise InvalidArgument(
+                f"after_s must be 0 or more seconds, and cannot be combined with at; got {self.after_s!r}"
+            )
+        _check_type("at", at, datetime, "at=datetime.fromtimestamp(seconds, UTC)")
+        _check_type("queue", queue, Queue, 'declare it with mails = app.queue("mails"), and pass queue=mails')
+        if at is not None and at.tzinfo is None:
+            raise InvalidArgument(f"the time {at} has no time zone", hint="datetime.now(UTC) has one")
+        if type(self.priority) is not int or not -HIGHEST <= self.priority <= HIGHEST:
+            raise InvalidArgument(
+                f"a priority is a whole number from -{HIGHEST} to {HIGHEST}, not {self.priority!r}",
+                hint="the higher one goes first",
+            )
+        if queue is None and (self.key or self.priority):
+            raise InvalidArgument("key and priority need a queue", hint="add queue=...")
+        if self.key or type(self.key) is not str:
+            _check_text("the key of a run", self.key)
+        if queue is not None and queue.per_key is not None and not self.key:
+            raise InvalidArgument(
+                f"the queue {queue.name!r} has a limit for each key, and this run has none",
+                hint="start(..., key=customer)",
+            )
+        self._check_debouncing()
+        _check_attributes(self.attributes)
+
+    def _check_debouncing(self) -> None:
+        wait_s, longest_s = self.debounce_s, self.longest_s
+        if not _is_time(wait_s) or not longest_s >= wait_s:
+            raise InvalidArgument(
+                f"debounce_s must be 0 or more seconds, and longest_s no shorter, "
+                f"not {wait_s!r} and {longest_s!r}"
+            )
+        if wait_s and (not self.id or self.after_s or self.at is not None):
+            raise InvalidArgument(
+                "debounce_s needs an id, and cannot be combined with after_s or at",
+                hint="start(page, id=page, debounce_s=5)",
+            )
+        if longest_s != math.inf and not wait_s:
+            raise InvalidArgument("longest_s limits how long debounce_s may delay a run: add debounce_s")
+
+    def due(self, now: float) -> float:
+        """Return when the run may begin, in seconds since 1970."""
+        due = now + self.after_s if self.at is None else self.at.timestamp()
+        if due >= LATEST:
+            raise InvalidArgument(f"a run must begin before {datetime.fromtimestamp(LATEST, UTC):%Y}")
+        return due
+
+
+OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__)
+"""Their names. No parameter of a workflow can have one of them."""
+
+
+def _is_time(seconds: object) -> bool:
+    return isinstance(seconds, int | float) and 0 <= seconds < math.inf
+
+
+def _check_attributes(attributes: Any) -> None:
+    """Raise `InvalidArgument` unless attributes of a run can be parts of keys."""
+    if not isinstance(attributes, Mapping) or len(attributes) > _MOST_ATTRIBUTES:
+        raise InvalidArgument(f"a run has up to {_MOST_ATTRIBUTES} attributes, not {attributes!r:.60}")
+    for name, value in attributes.items():
+        if not (type(name) is str and name.isidentifier() and type(value) is str):
+            raise InvalidArgument(
+                f"an attribute of a run is an identifier with a str, not {name!r:.40} and {value!r:.40}"
+            )
+        _check_text(f"the attribute {name}", value)
+
+
+def _check_text(what: str, value: Any) -> None:
+    if type(value) is not str or not value.isprintable() or not 0 < len(value.encode()) <= _LONGEST_NAME:
+        raise InvalidArgument(f"{what} must have 1 to {_LONGEST_NAME} printable bytes, not {value!r:.60}")
+
+
+def _check_type(name: str, value: object, expected: type, hint: str) -> None:
+    if value is not None and not isinstance(value, expected):
+        raise InvalidArgument(f"{name} must be a {expected.__name__}, not {value!r:.60}", hint=hint)

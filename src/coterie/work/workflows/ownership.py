@@ -1,0 +1,273 @@
+"""The head and the journal of a run, as its owner reads and writes them.
+
+Every write checks that the head is unchanged. So a node that was replaced, or whose run was cancelled, cannot
+write any more. A write whose answer is lost is sent again until its outcome is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import weakref
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Overloaded, Unavailable
+from ...kernel import Journal, Record
+from ...ports.background import backoff_s
+from ...ports.store import Check, Commit, Fence, Put, Store, version_of
+from .body import Stuck
+from .keys import joined
+from .payloads import MOST_BYTES, Payloads, pieces_of
+from .player import Lost
+from .records import Head, encode, past_records, read_answers
+
+if TYPE_CHECKING:
+    from .keys import Keys
+    from .runs import Runs
+
+__all__ = ["SILENT", "OwnedRun", "delete", "is_cancelled", "stale_pieces"]
+
+_log = logging.getLogger("coterie.workflows")
+T = TypeVar("T")
+
+SILENT = (DeadlineExceeded, Overloaded, Unavailable)
+"""The errors that mean "no answer for now"."""
+_MANY_RECORDS = 10_000
+"""A node that takes over a run needs about a second to read this many records."""
+_MOST_DELETED = 60
+"""How many keys one commit deletes."""
+
+
+async def _no_lease() -> int:
+    return 0
+
+
+class OwnedRun:
+    """A run, for the node that owns it. `adopted` says that another node may have worked on it before."""
+
+    fences: tuple[Fence, ...] = ()
+
+    def __init__(self, node: Runs, head: Head, version: int, *, adopted: bool) -> None:
+        self.node: Runs = node
+        self.path: str = head.path
+        self.payloads: Payloads = node.payloads(self.path)
+        self.payloads.has_pieces = adopted
+        self.answers: dict[str, bytes] = {}
+        """The run's answers to queries, by name."""
+        self._head_key = node.keys.head(self.path)
+        self._stored_answers: Mapping[str, bytes] = {}
+        self._storing_answers = asyncio.Lock()
+        self._wrote(head, version)
+        self.journal: Journal = self._open_journal(new=not adopted)
+
+    def _wrote(self, head: Head, version: int) -> None:
+        self.head: Head = head
+        self.version: int = version
+        self.payloads.checks = (Check(self._head_key, version),)
+
+    def _open_journal(self, *, new: bool) -> Journal:
+        prefix = self.node.keys.journal(self.path, self.head.turn)
+        owner = weakref.proxy(self)  # A cycle would leave every finished run to the garbage collector.
+        return Journal(self.node.store, prefix, owner=owner, lease=_no_lease, new=new, payloads=self.payloads)
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """The check that all writes of the run must pass: its head is unchanged."""
+        return self.payloads.checks
+
+    async def read(self) -> Mapping[str, tuple[Record, int]]:
+        """Return the records of the run with their versions, by key."""
+        known = self.journal.records
+        return await self.answer(self.journal.read) if known is None else known
+
+    async def history(self) -> list[tuple[str, Record]]:
+        """Return the records of the body's calls and their undos, with their positions, in order."""
+        skip = len(self.journal.prefix)
+        return past_records({key[skip:]: record for key, (record, _) in (await self.read()).items()})
+
+    async def put(self, key: str, record: Record) -> Put:
+        """Return the write of a record; raise `Stuck` if its result cannot be stored."""
+        try:
+            return await self.answer(partial(self.journal.put, key, record))
+        except InvalidArgument as error:
+            raise Stuck(f"the result of the step {record.name!r} cannot be stored: {error}") from error
+
+    async def write(self, key: str, record: Record) -> None:
+        """Write a record that no transaction competes for; raise `Lost` if this node is not the owner."""
+        journal = self.journal
+        put = (
+            Put(key, encode(record)) if self.payloads.is_plain(record.result) else await self.put(key, record)
+        )
+        journal.keys.add(key)
+        if await self.commit(Commit((put,), (), journal.conditions(key).checks)) is None:
+            raise Lost
+        journal.add(key, record)
+        if len(journal.keys) == _MANY_RECORDS:
+            _log.warning(
+                "the run %s has %d records: continue_as_new would speed up its recovery",
+                self.path,
+                _MANY_RECORDS,
+            )
+
+    async def store_answers(self) -> None:
+        """Store the run's answers to queries, if they have changed."""
+        async with self._storing_answers:
+            answers = dict(self.answers)
+            if answers != self._stored_answers:
+                if await self.commit(Commit((self._put_answers(),), (), self.checks)) is None:
+                    raise Lost
+                self._stored_answers = answers
+
+    async def load_answers(self) -> None:
+        """Read the stored answers: a replay cannot rebuild those of steps and of earlier turns."""
+        entry = await self.answer(partial(self.node.store.get, self.node.keys.answers(self.path)))
+        if entry is not None:
+            self.answers = {
+                name: self.payloads.open(kept) for name, kept in read_answers(entry.value).items()
+            }
+
+    def _put_answers(self, lease: int = 0) -> Put:
+        sealed = {name: self.payloads.seal(value) for name, value in self.answers.items()}
+        return Put(self.node.keys.answers(self.path), encode(sealed), lease)
+
+    async def move(self, *extra: Put, **changes: Any) -> None:
+        """Change fields of the head and write `extra`; raise `Lost` if this node is not the owner."""
+        if not await self.replace(msgspec.structs.replace(self.head, **changes), Commit(extra)):
+            raise Lost
+
+    async def replace(self, head: Head, extra: Commit) -> bool:
+        """Replace the head in one commit with `extra`; return False if a check fails."""
+        version = await self.commit(joined(self.node.keys.change(self.head, self.version, head), extra))
+        if version is not None:
+            self._wrote(head, version)
+        return version is not None
+
+    async def next_turn(self, **changes: Any) -> None:
+        """Start the next turn, with an empty journal."""
+        old, began = sorted(self.journal.keys), self.node.clock.time()
+        await self.move(turn=self.head.turn + 1, began=began, pivot="", takeovers=0, recorded=0, **changes)
+        self.journal = self._open_journal(new=True)
+        await self.delete([*old, *await self._stale_pieces(self.head.arguments)])
+
+    async def end(self, **changes: Any) -> None:
+        """Record how the run has ended, and replace its journal with one entry that expires."""
+        node, head, records = self.node, self.head, await self.history()
+        # A huge history must not keep the run from ending.
+        while len(past := encode(records)) > MOST_BYTES // 2:
+            del records[len(records) // 2 :]
+        ended = msgspec.structs.replace(head, ended=node.clock.time(), place="", **changes)
+        stale = [head.place] if head.place else []
+        if node.signals:
+            stale.append(node.keys.mail(self.path))
+        stale += sorted(self.journal.keys)
+        while True:
+            try:
+                after, puts = await self.answer(partial(self._retained, ended, past))
+                pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
+                # The index goes last: while it exists, another node would finish the deletion.
+                deletes = (*stale, *pieces, node.keys.index(head))
+                ending = node.keys.change(None, self.version, after, lease=puts[0].lease)
+                version = await self.commit(
+                    Commit((*ending.puts, *puts), deletes[:_MOST_DELETED], ending.checks)
+                )
+            except LeaseLost:
+                node.retention.forget()
+            except InvalidArgument as error:
+                raise Stuck(f"the result of the run cannot be stored: {error}") from error
+            else:
+                if version is None:
+                    raise Lost
+                self._wrote(after, version)
+                if len(deletes) > _MOST_DELETED:
+                    await self.delete(deletes[_MOST_DELETED:])
+                return
+
+    async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
+        """Return the head of an ended run as it is stored, and the other entries that expire with it."""
+        keep, arguments, lease = self.payloads.keep, head.arguments, await self.node.retention.lease()
+        puts = [Put(self.node.keys.past(self.path), await keep(past, lease), lease)]
+        if self.answers:
+            puts.append(self._put_answers(lease))
+        if pieces_of(arguments):
+            arguments = await keep(await self.payloads.read(arguments), lease)
+        return msgspec.structs.replace(head, arguments=arguments, result=await keep(head.result, lease)), puts
+
+    async def _stale_pieces(self, *kept: bytes) -> list[str]:
+        if not self.payloads.has_pieces:
+            return []
+        return await self.answer(partial(stale_pieces, self.node.store, self.node.keys, self.path, *kept))
+
+    async def delete(self, keys: Sequence[str]) -> None:
+        """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
+        try:
+            await self.answer(partial(delete, self.node.store, keys, self.checks))
+        except Conflict:
+            raise Lost from None
+
+    async def check_owned(self) -> None:
+        """Raise `Lost` if this node does not own the run any more."""
+        if version_of(await self.answer(partial(self.node.store.get, self._head_key))) != self.version:
+            raise Lost
+
+    async def commit(self, commit: Commit) -> int | None:
+        """Make a commit, and return its revision, or None if its checks have failed."""
+        try:
+            return await self.node.store.commit(commit)  # Almost always, that is all.
+        except (asyncio.CancelledError, Conflict, *SILENT):
+            if is_cancelled():
+                raise
+        return await self.answer(partial(self._commit_again, commit))
+
+    async def _commit_again(self, commit: Commit) -> int | None:
+        try:
+            return await self.node.store.commit(commit)
+        except Conflict:  # Perhaps with an earlier attempt whose answer was lost.
+            put = commit.puts[0]
+            entry = await self.node.store.get(put.key)
+            if entry is None or entry.value != put.value:
+                return None
+        if put.key != self._head_key:
+            await self.check_owned()
+        return entry.version
+
+    async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Return what the Store answers to `ask`. While it does not answer, the run waits."""
+        failures = 0
+        while True:
+            try:
+                return await ask()
+            except asyncio.CancelledError:
+                if is_cancelled():
+                    raise
+            except SILENT:
+                pass
+            failures += 1
+            pause_s = backoff_s(failures, first_s=0.02, longest_s=1.0)
+            await asyncio.sleep(pause_s * (0.5 + 0.5 * self.node.entropy.random()))
+
+
+def is_cancelled() -> bool:
+    """Return whether somebody has asked the running task to end. Else `CancelledError` is a failure."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> list[str]:
+    """Return the keys of the large values of a run that none of `kept` needs."""
+    needed = tuple(filter(None, map(pieces_of, kept)))
+    after, more, found = "", True, []
+    while more:
+        page = await store.scan(keys.pieces(path), after=after, limit=8)  # Each may have 256 KiB.
+        found += [entry.key for entry in page.entries]
+        after, more = found[-1] if found else "", page.more
+    return [key for key in found if not needed or not key.startswith(needed)]
+
+
+async def delete(store: Store, keys: Sequence[str], checks: tuple[Check, ...]) -> None:
+    """Delete entries in order, for as long as `checks` hold."""
+    for first in range(0, len(keys), _MOST_DELETED):
+        await store.commit(Commit((), tuple(keys[first : first + _MOST_DELETED]), checks))

@@ -1,0 +1,48 @@
+"""`app.query`: values that a run publishes about itself."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+from ...errors import InvalidArgument
+from ...kernel import checked_name
+from ...ports.codec import UNENCODABLE, Codec, codec_for
+from .steps import body_here, step_here
+
+__all__ = ["Query"]
+
+R = TypeVar("R")
+_MOST_BYTES = 32 * 1024
+
+
+class Query(Generic[R]):
+    """A value that runs publish, such as their progress. `await handle.query(progress)` reads it."""
+
+    def __init__(self, name: str, tp: type[R]) -> None:
+        self.name: str = checked_name("a query", name)
+        self.codec: Codec[R] = codec_for(tp)
+
+    def __repr__(self) -> str:
+        return f"<query {self.name}>"
+
+    def set(self, value: R) -> None:
+        """Set the answer from the body of a workflow. It is stored before the next step starts."""
+        body_here(f"{self.name}.set(...)").answers[self.name] = self._encode(value)
+
+    async def report(self, value: R) -> None:
+        """Set the answer from inside a step, and store it now. Each change costs one commit."""
+        run = step_here(f"{self.name}.report(...)").run
+        run.answers[self.name] = self._encode(value)
+        await run.store_answers()
+
+    def _encode(self, value: R) -> bytes:
+        try:
+            encoded = self.codec.encode(self.codec.validate(value))
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"the query {self.name!r}: {error}") from error
+        if len(encoded) > _MOST_BYTES:
+            raise InvalidArgument(
+                f"the query {self.name!r} cannot hold {len(encoded)} bytes: the limit is {_MOST_BYTES}",
+                hint="publish a part of it, or a summary",
+            )
+        return encoded

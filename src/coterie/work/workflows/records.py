@@ -1,0 +1,301 @@
+"""What the Store keeps of the runs of workflows.
+
+The version of the head of a run is the fence of the run: it changes whenever the run gets another owner or
+state, and each write of the owner demands that it has not.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from ...errors import CorruptData, InvalidArgument, Outcome
+from ...kernel import Record
+from ...kernel.names import quoted
+from ...ports.codec import record_decoder
+from ...ports.context import Principal
+from ...ports.wire import Failure
+
+__all__ = [
+    "FOREVER_S",
+    "LATEST",
+    "SEEN",
+    "UNDO",
+    "UNTIL",
+    "Cause",
+    "Detail",
+    "Head",
+    "Status",
+    "clipped",
+    "encode",
+    "number_of",
+    "past_records",
+    "path_of",
+    "read_answers",
+    "read_detail",
+    "read_head",
+    "read_past",
+    "read_signals",
+    "write_head",
+]
+
+FOREVER_S = 100 * 366 * 86400.0
+"""The longest sleep, and the timeout of a wait that has none."""
+LATEST = 10**10
+"""A time in seconds that no run reaches: so all have ten digits, and `LATEST` less a time sorts backwards."""
+SEEN = "~seen"
+"""The entry of a mailbox that holds the causal context of its signals. No signal has this name."""
+UNTIL = "-until"
+"""How the key of a record ends that only says until when the run waits."""
+UNDO = "-undo"
+"""How the key of a record ends that says that a step was undone."""
+
+
+_MAX_ID = 200
+_MOST_DETAIL_BYTES = 32 * 1024
+_LONGEST_TEXT = 4000
+
+
+class Status(enum.StrEnum):
+    """Where a run is."""
+
+    DUE = "due"
+    """It waits for its time, or for a node."""
+    RUNNING = "running"
+    PARKED = "parked"
+    """It needs a person."""
+    DONE = "done"
+    FAILED = "failed"
+    """It ended with an error, and its steps were undone."""
+    CANCELLED = "cancelled"
+    """It was cancelled and its steps were undone, or it was terminated."""
+
+
+_ENDED = frozenset({Status.DONE, Status.FAILED, Status.CANCELLED})
+
+
+class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An error as it is kept."""
+
+    code: str
+    message: str
+    hint: str
+    outcome: Outcome
+    detail: bytes = b""
+
+    @classmethod
+    def of(cls, failure: Failure) -> Cause:
+        """Return an error that is given in the form in which it would be sent.
+
+        Of one that is too large, the type and the beginning of the message are kept.
+        """
+        detail = failure.detail if len(failure.detail) <= _MOST_DETAIL_BYTES else b""
+        return cls(failure.code, clipped(failure.message), clipped(failure.hint), failure.outcome, detail)
+
+    @property
+    def failure(self) -> Failure:
+        """The error in the form in which it would be sent."""
+        return Failure(self.code, self.message, hint=self.hint, outcome=self.outcome, detail=self.detail)
+
+
+class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """What a workflow adds to the record of a step."""
+
+    at: float
+    """When the step ended, or began if it is a transaction, in seconds since 1970."""
+    arguments: bytes = b""
+    """A digest of them."""
+    cause: Cause | None = None
+    """The error that it ended with."""
+    attempts: int = 1
+    """How often the last node has tried it."""
+    took_s: float = 0.0
+    """How long it took there, with all attempts."""
+    copied: bool = False
+    """Whether another run has done the step: this one never undoes it."""
+    seen: str = ""
+    """The causal context of the run after the step."""
+
+
+class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of a run. Times are in seconds since 1970."""
+
+    workflow: str
+    """Its name, and its version unless that is 1: `checkout@2`."""
+    id: str
+    status: Status
+    arguments: bytes
+    digest: bytes
+    """Of the arguments that the run was started with."""
+    created: float
+    began: float = 0.0
+    """When a node took it for the first time, or when its last turn began."""
+    turn: int = 0
+    """How often it has restarted with a new journal, by `continue_as_new` or `retry`."""
+    patches: tuple[str, ...] = ()
+    """Those of the workflow when the run began."""
+    attributes: Mapping[str, str] = {}
+    """What it can be found by."""
+    principal: Principal | None = None
+    """Who started it, unless that was the app itself."""
+    trace: tuple[str, str, str] | None = None
+    """The `traceparent`, `tracestate` and request id of whatever started it."""
+    seen: str = ""
+    """The causal context when it started, began its last turn, or ended."""
+    due: float = 0.0
+    """When it continues, while it is due."""
+    ready: bool = False
+    """Whether it is due now, whatever a node's clock says. `due` then only decides the order."""
+    idle: bool = False
+    """Whether it is certain that no step has started since the last record."""
+    owner: str = ""
+    """The member that is working on it, while it is running."""
+    node: str = ""
+    """The name of the node that worked on it last."""
+    signals: tuple[str, ...] = ()
+    """The signals that wake it, while it is due."""
+    queue: str = ""
+    """The queue that it must have a place in."""
+    key: str = ""
+    """On whose behalf it runs, for the limits of the queue."""
+    priority: int = 0
+    queued: bool = False
+    """Whether it waits for a place, and its time has come, while it is due."""
+    place: str = ""
+    """The key of its place in the queue, from when it has one."""
+    claim: str = ""
+    """New with each owner."""
+    takeovers: int = 0
+    """How many nodes in a row left it without having recorded a step."""
+    recorded: int = 0
+    """How many records it had when `takeovers` was counted from 0."""
+    pivot: str = ""
+    """The name of the point of no return, once that step has started."""
+    cause: Cause | None = None
+    """Why it is being undone, or was."""
+    error: str = ""
+    """Why it is parked, or that it was terminated."""
+    result: bytes = b""
+    ended: float = 0.0
+
+    def released(self, now: float) -> Head:
+        """Return this head without an owner, ready for any node to take."""
+        return msgspec.structs.replace(
+            self,
+            status=Status.DUE,
+            due=now,
+            ready=True,
+            owner="",
+            claim="",
+            signals=(),
+            error="",
+            takeovers=0,
+            queued=self.needs_place,
+        )
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it has ended or is parked."""
+        return self.status in _ENDED or self.status is Status.PARKED
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether nothing more will happen."""
+        return self.status in _ENDED
+
+    @property
+    def needs_place(self) -> bool:
+        """Whether it waits until its queue has a place for it. To be undone, it needs none."""
+        return bool(self.queue) and not self.place and self.cause is None
+
+    @property
+    def path(self) -> str:
+        """The name of the run in keys and in commands: `checkout/order-7`."""
+        return _path_of(self.workflow, self.id)
+
+    @property
+    def title(self) -> str:
+        """The workflow for people: `checkout version 2`."""
+        return f"{self.workflow.partition('@')[0]} version {self.version}"
+
+    @property
+    def version(self) -> int:
+        """The version of the workflow in which the run continues."""
+        return int(self.workflow.partition("@")[2] or 1)
+
+
+def clipped(text: str) -> str:
+    """Return the beginning of the text of an error: others may be megabytes long."""
+    return text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}..."
+
+
+def past_records(records: Mapping[str, Record]) -> list[tuple[str, Record]]:
+    """Return records with their positions, without those that only matter while their step is in progress."""
+    return [each for each in sorted(records.items()) if "/" not in each[0] and not each[0].endswith(UNTIL)]
+
+
+def number_of(position: str) -> str:
+    """Return a position for people: 3, or 4.0.1 in the first branch of the fourth call."""
+    return ".".join(str(int(part)) for part in position.removesuffix(UNDO).split("."))
+
+
+def path_of(workflow: str, id_: str) -> str:
+    """Return the name of a run in keys and in commands, such as `checkout/order-7`.
+
+    All versions of a workflow share their ids. Raises `InvalidArgument` if the id cannot be a part of a key.
+    """
+    if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
+        raise InvalidArgument(
+            f"the id of a run must be text of 1 to {_MAX_ID} printable bytes, not {id_!r:.60}"
+        )
+    return f"{workflow.partition('@')[0]}/{quoted(id_)}"
+
+
+_path_of = functools.lru_cache(maxsize=4096)(path_of)
+_read_head = record_decoder(Head, "a run of a workflow")
+_PRINCIPAL = "coterie:principal="
+
+
+def write_head(head: Head) -> bytes:
+    """Return a head as it is stored.
+
+    A release without principals would run a user's workflow with the rights of the app, and would drop the
+    field when it signals or cancels the run. So the principal is also stored as a patch: such a release
+    leaves runs with unknown patches to other nodes, and keeps the patches when it rewrites a head.
+    """
+    if head.principal is not None:
+        patch = _PRINCIPAL + msgspec.json.encode(head.principal).decode()
+        head = msgspec.structs.replace(head, patches=(*head.patches, patch))
+    return encode(head)
+
+
+def read_head(value: bytes) -> Head:
+    """Return the head that `write_head` has stored. Raises `CorruptData`."""
+    head = _read_head(value)
+    if not head.patches or not head.patches[-1].startswith(_PRINCIPAL):
+        return head
+    try:
+        who = head.principal or msgspec.json.decode(head.patches[-1][len(_PRINCIPAL) :], type=Principal)
+    except msgspec.DecodeError as error:
+        raise CorruptData(f"the principal of the run {head.path} is not readable: {error}") from error
+    return msgspec.structs.replace(head, patches=head.patches[:-1], principal=who)
+
+
+encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
+"""Returns the encoding of one of the records of this module."""
+read_detail: Callable[[bytes], Detail] = record_decoder(Detail, "a step of a workflow")
+read_past: Callable[[bytes], list[tuple[str, Record]]] = record_decoder(
+    list[tuple[str, Record]], "what a workflow has done"
+)
+"""Returns the records of a run that has ended, by position."""
+read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(
+    dict[str, bytes], "the answers of a workflow to queries"
+)
+read_signals: Callable[[bytes], list[tuple[str, bytes]]] = record_decoder(
+    list[tuple[str, bytes]], "the signals to a workflow"
+)
+"""Returns names and values, the earliest one first."""

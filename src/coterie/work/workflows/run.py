@@ -1,0 +1,419 @@
+"""A run on the node that owns it: replays the body, executes new steps, and compensates if the run fails."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...calls.resilience import Retry
+from ...calls.resilience.stepping import within
+from ...errors import (
+    Cancelled,
+    Conflict,
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    LeaseLost,
+    NotFound,
+    Outcome,
+    Parked,
+    RemoteError,
+    outcome_of,
+)
+from ...kernel import GlobalTransactions, Record, SelfRecording, read_all
+from ...kernel.telemetry.logs import redact, unexpected
+from ...kernel.telemetry.tracing import UNTRACED, Span
+from ...kernel.tenancy import tenant_prefix
+from ...ports.codec import UNENCODABLE
+from ...ports.context import CURRENT, Call
+from ...ports.store import Commit
+from .body import PlayedBody, Stuck
+from .ownership import SILENT, OwnedRun, is_cancelled
+from .player import Continued, JournalOver, Left, Lost, Player
+from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
+from .steps import Body, ContinueCall, Coro, SleepCall, StepCall, StepExecution, WaitCall, isolated
+from .tracing import playing, starting, stepping
+from .waits import Waits
+from .workflow import Workflow
+
+if TYPE_CHECKING:
+    from ...kernel.sessions.session import Session
+    from .runner import Runner
+
+__all__ = ["Run"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_STEP = Retry(attempts=10, base_s=0.25, longest_s=20.0)
+"""A step is retried for about a minute."""
+_UNDO = Retry(attempts=100, base_s=0.25, longest_s=60.0)
+"""An undo is retried for most of an hour. Then the run is parked."""
+_TRANSIENT = (*SILENT, LeaseLost, RemoteError)
+"""Coterie's own errors that are worth a retry."""
+_MANY_FAILURES = 5
+"""A step that gets no answer this many times is worth a warning."""
+
+
+class Run(OwnedRun, Player):
+    """One run on the node that owns it. If `adopted`, another node may have worked on it before."""
+
+    node: Runner
+
+    def __init__(
+        self, node: Runner, workflow: Workflow[..., Any], head: Head, version: int, *, adopted: bool
+    ) -> None:
+        OwnedRun.__init__(self, node, head, version, adopted=adopted)
+        Player.__init__(self, node.name, node.errors, head, self.payloads, undoing=head.cause is not None)
+        self.task: asyncio.Task[None] = asyncio.create_task(
+            self._work(), name=f"coterie-workflow {self.path}"
+        )
+        self._workflow = workflow
+        self.over: asyncio.Event = asyncio.Event()
+        """Set once this node has stopped working on the run."""
+        self._adopted = adopted
+        self._busy = 0  # Steps in progress, not counting those that only wait for a child.
+        self._waits: Waits | None = None
+        self._span: Span | None = None
+        sessions = node.bindings.get("sessions")
+        self.session: Session | None = sessions and sessions.start(head.seen)
+        """The causal session that all its steps share."""
+
+    @property
+    def seen(self) -> str:
+        """The causal context to store with the run."""
+        return self.head.seen if self.session is None else self.session.save()
+
+    @property
+    def waits(self) -> Waits:
+        """The run's waits. Many runs never need them."""
+        self._waits = self._waits or Waits(self)
+        return self._waits
+
+    def stop(self, *, idle_only: bool = False) -> None:
+        """Stop working on the run: now, or only if no step is in progress."""
+        if not self._busy or not idle_only:
+            self.task.cancel()
+
+    async def _work(self) -> None:
+        """Work until the run ends, is suspended, is parked, or belongs to another node."""
+        try:
+            try:
+                if self._adopted:
+                    await self._recover()
+                while await self._play_traced():
+                    self._adopted = False
+            except Left:
+                await self.waits.suspend()
+            except Lost:
+                raise
+            except (Exception, Stuck) as error:  # noqa: BLE001 - whatever it is, a person has to see it
+                why = _text(error)
+                await self.move(status=Status.PARKED, error=why, owner="", place="")
+                cause = error.__cause__ if isinstance(error, Stuck) else error
+                _log.error("the run %s is parked: %s", self.path, why, exc_info=cause and unexpected(cause))
+        except Lost:
+            _log.info("the run %s was cancelled or has moved to another node", self.path)
+
+    async def _recover(self) -> None:
+        """Load what earlier owners recorded, and finish what they left half done."""
+        if self.head.turn:
+            previous = self.node.keys.journal(self.path, self.head.turn - 1)
+            entries = await self.answer(partial(read_all, self.node.store, previous))
+            await self.delete([entry.key for entry in entries])
+        if self.node.queries:
+            await self.load_answers()
+        records = await self.history()
+        for _, record in records:
+            await self._concluded(record)
+        self.load(records)
+
+    async def _play_traced(self) -> bool:
+        span = self._span = playing(self.node.operations.tracer, self.head)
+        with span or UNTRACED:
+            try:
+                continued = await self._play()
+            except Stuck as stuck:
+                if span is not None:
+                    span.fail(f"Parked: {stuck}")
+                raise
+            if span is not None and self.head.cause is not None:
+                span.fail(f"{self.head.cause.code}: {self.head.cause.message}")
+            return continued
+
+    async def _play(self) -> bool:
+        """Run the body, and act on how it ends. Return whether it has called `continue_as_new`."""
+        cause, result = self.head.cause, b""
+        arguments = await self.answer(partial(self.payloads.read, self.head.arguments))
+        patches = {name: name in self.head.patches for name in self._workflow.patches}
+        calls = Body(patches, self.head.began, set(), self.answers)
+        body = PlayedBody(self.node.name, self._workflow.call(arguments), calls, unsure=self._adopted)
+        try:
+            value = await self.drive(body)
+            if cause is None:
+                result = self._workflow.encode_result(value)
+        except Continued as continued:
+            self.check_replayed()
+            await self._continue(continued.call)
+            return True
+        except JournalOver:
+            pass
+        except (Lost, Left):
+            raise
+        except Exception as error:  # noqa: BLE001 - the program's own code runs here
+            if cause is None:
+                cause = Cause.of(self.node.errors.to_failure(self.answer_of(body, error)))
+        finally:
+            body.close()
+        self.check_replayed()
+        await (
+            self.end(status=Status.DONE, result=result, seen=self.seen)
+            if cause is None
+            else self._compensate(cause)
+        )
+        return False
+
+    async def _compensate(self, cause: Cause) -> None:
+        """Undo the steps in reverse order, and end the run."""
+        if self.head.pivot:
+            raise Stuck(
+                f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
+                f"{cause.code}: {cause.message}. Handle the error in the body and resume the run, "
+                "or terminate it"
+            )
+        if self.head.cause is None and self.done:
+            await self.move(cause=cause)  # From now on the run only goes back, even under new code.
+        for step in sorted(self.done, key=lambda call: call.position, reverse=True):
+            await self._do(step, undoes=True)
+        await self.end(
+            status=Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED,
+            cause=cause,
+            seen=self.seen,
+        )
+
+    async def _continue(self, call: ContinueCall) -> None:
+        workflow: Workflow[..., Any] = call.workflow
+        if workflow.base != self._workflow.base or self.node.workflows.get(workflow.name) is not workflow:
+            raise Stuck(
+                f"the run cannot continue as {workflow.name!r}, which is not a version of "
+                f"{self._workflow.base!r} in this program. Start that workflow in a step instead"
+            )
+        self._workflow = workflow
+        await self.next_turn(
+            workflow=workflow.name,
+            patches=workflow.patches,
+            seen=self.seen,
+            trace=starting(
+                self.node.operations.tracer, None, workflow.name, self.head.id
+            ),  # Or it never ends.
+            arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
+        )
+        self.done.clear()
+        self.past_pivot = False
+
+    async def _concluded(self, record: Record) -> Record:
+        """Return a record once all other databases in the step's transaction have committed too."""
+        if self.session is not None and record.detail:
+            self.session.load(read_detail(record.detail).seen)
+        if record.global_id:
+            others: GlobalTransactions = self.node.bindings[GlobalTransactions]
+            try:
+                await self.answer(partial(others.conclude, record.global_id))
+            except CoterieError as error:
+                raise Stuck(str(error)) from error
+        return record
+
+    async def interrupted(self, call: StepCall) -> None:
+        """Cancel the child that a step no longer waits for, and return once it is undone."""
+        if not isinstance(call.function, Workflow):
+            return
+        node, key = self.node, self.key_of(call)
+        CURRENT.set(Call(node.name, node.bindings))
+        id_, who = call.function.id_here(StepExecution(self, key, key)), self.head.principal
+        if call.function.per_tenant and who is not None and who.tenant:
+            id_ = tenant_prefix(call.function, who.tenant) + id_
+        child = path_of(call.function.name, id_)
+        with suppress(NotFound):  # It never started.
+            with suppress(Conflict):  # It is past its pivot, so it runs to its end.
+                await self.answer(partial(node.cancel, child))
+            if (await self.waits.child(call, node.wait(child))).status is Status.PARKED:
+                raise Stuck(f"the child run {child} is parked. Resume it, and then this one")
+
+    def act(
+        self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
+    ) -> Coro[Record]:
+        """Execute a step, sleep, or wait for a signal; return the record."""
+        return self._do(call, unsure=unsure) if isinstance(call, StepCall) else self._wait(call, record)
+
+    async def _wait(self, call: SleepCall | WaitCall, record: Record | None) -> Record:
+        if record is None and self.answers:
+            await self.store_answers()
+        return await (
+            self.waits.sleep(call, record) if isinstance(call, SleepCall) else self.waits.signal(call)
+        )
+
+    async def pause(self, seconds: float) -> None:
+        """Wait, or raise `Left` if the node is shutting down."""
+        if self.node.leaving:
+            raise Left
+        try:
+            await self.node.clock.sleep(seconds)
+        except asyncio.CancelledError:
+            if is_cancelled():
+                raise
+
+    def key_of(self, call: StepCall | SleepCall | WaitCall) -> str:
+        """Return the key of a call's record."""
+        return self.journal.prefix + call.position
+
+    # One step.
+
+    async def _do(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> Record:
+        """Execute a step or its undo until it succeeds or runs out of attempts; return its record."""
+        if self.answers:
+            await self.store_answers()
+        if call.pivot and not self.head.pivot:
+            await self.move(pivot=call.name)
+        function = call.undo if undoes else call.function
+        key = self.key_of(call) + (UNDO if undoes else "")
+        began = self.node.clock.time()
+        failed, busy = 0, not isinstance(function, Workflow)
+        while True:
+            if (failed or undoes) and (found := (await self.read()).get(key)) is not None:
+                return await self._concluded(found[0])
+            if self.node.leaving:
+                raise Left
+            self._busy += busy
+            try:
+                return await self._attempt(call, key, failed + 1, began, undoes=undoes)
+            except (Lost, Left, Stuck, KeyboardInterrupt, GeneratorExit):
+                raise
+            except BaseException as error:  # Even `sys.exit()`, which would kill one node after another.
+                if is_cancelled():
+                    raise
+                failure = error
+            finally:
+                self._busy -= busy
+            failed += 1
+            unsure = unsure or outcome_of(failure) is Outcome.UNKNOWN
+            self.journal.forget()  # The step may have been recorded, and only the answer was lost.
+            if not await self._backs_off(call, failure, failed, undoes=undoes):
+                detail = self._detail(call, failed, began, self._cause(call, failure, unsure=unsure))
+                return await self._fail(call, Record(call.name, b"", detail))
+
+    async def _backs_off(self, call: StepCall, failure: BaseException, failed: int, *, undoes: bool) -> bool:
+        """Wait before the next attempt, or return False if there is none."""
+        if isinstance(failure, Parked):
+            raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
+        retry, function = (_UNDO, call.undo) if undoes else (call.retry or _STEP, call.function)
+        if failed >= retry.attempts or not self._is_transient(function, failure):
+            if undoes:
+                raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
+            return False
+        level = logging.INFO if isinstance(failure, SILENT) and failed < _MANY_FAILURES else logging.WARNING
+        text = "%s of %s failed and will be retried: %s"
+        _log.log(level, text, call.name, self.path, _text(failure), exc_info=unexpected(failure))
+        await self.pause(retry.pause_s(failed, self.node.entropy.random(), failure))
+        await self.check_owned()  # Or the retry could follow another node's undo.
+        return True
+
+    async def _attempt(self, call: StepCall, key: str, number: int, began: float, *, undoes: bool) -> Record:
+        node, function, name, timeout_s = self.node, call.function, call.name, call.timeout_s
+        if undoes and call.undo:
+            function, name, timeout_s = call.undo, f"undo {name}", None
+        own = None
+        if isinstance(function, SelfRecording):
+            own = Record(name, b"", self._detail(call, number, began))
+        until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        execution = StepExecution(self, key, key.removesuffix(UNDO), own)
+        span, metadata = stepping(self._span, self.head, name, number)
+        CURRENT.set(
+            Call(
+                node.name,
+                node.bindings,
+                until,
+                metadata,
+                execution=execution,
+                span=span,
+                session=self.session,
+            )
+        )
+        with span or UNTRACED:
+            working: Any = function(*isolated(call.arguments))
+            if not asyncio.iscoroutine(working):
+                raise Stuck(f"the step {call.name!r} is not an `async def` function")
+            if until is not None:
+                working = within(working, until, partial(_late, call))
+            elif isinstance(function, Workflow):
+                working = self.waits.child(call, working)
+            result, encoded = await working, b""
+        if not undoes:
+            try:
+                encoded = call.result.encode(result)
+                call.result.decode(encoded)
+            except (*UNENCODABLE, InvalidArgument) as error:
+                raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
+        if own is None:
+            record = Record(name, encoded, self._detail(call, number, began))
+            await self.write(key, record)
+        else:
+            record = msgspec.structs.replace(own, result=encoded)
+            self.journal.add(key, record)
+        return record
+
+    async def _fail(self, call: StepCall, record: Record) -> Record:
+        """Record that a step has failed, unless an unanswered transaction has committed after all."""
+        await self.check_owned()  # Only the owner may cancel a child.
+        await self.interrupted(call)
+        key = self.key_of(call)
+        commit = Commit((await self.put(key, record),), (), self.journal.conditions(key).checks)
+        if call.pivot and not self.past_pivot:  # There is a way back again.
+            written = await self.replace(msgspec.structs.replace(self.head, pivot=""), commit)
+        else:
+            written = await self.commit(commit) is not None
+        if written:
+            self.journal.add(key, record)
+            return record
+        self.journal.forget()
+        found = (await self.read()).get(key)
+        await self.check_owned()
+        if found is None:
+            raise Lost
+        return await self._concluded(found[0])
+
+    def _cause(self, call: StepCall, failure: BaseException, *, unsure: bool) -> Cause:
+        """Return a step's final error as it is recorded; raise `Stuck` if a pivot forbids going back."""
+        unsure = unsure and not call.is_transaction
+        pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
+        if self.head.pivot and not pivot_did_nothing and not self.is_declared(failure):
+            raise Stuck(
+                f"the step {call.name!r} failed, and after the pivot {self.head.pivot!r} there is no "
+                f"way back: {_text(failure)}. Fix the cause, and resume the run to retry the step"
+            ) from failure
+        if unexpected(failure) is not None and not self.is_declared(failure):
+            _log.error("%s of %s failed: %s", call.name, self.path, _text(failure), exc_info=failure)
+        cause = Cause.of(self.node.errors.to_failure(failure))
+        return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
+
+    def _detail(self, call: StepCall, attempts: int, began: float, cause: Cause | None = None) -> bytes:
+        now = self.node.clock.time()
+        took_s = now - began if now > began else 0.0
+        return encode(Detail(now, self.payloads.mark(call.digest), cause, attempts, took_s, seen=self.seen))
+
+    def _is_transient(self, function: object, error: BaseException) -> bool:
+        """Return whether another attempt may succeed. Declared errors and failed children are final."""
+        if self.is_declared(error) or (isinstance(function, Workflow) and isinstance(error, RemoteError)):
+            return False
+        return not isinstance(error, CoterieError) or isinstance(error, _TRANSIENT)
+
+
+def _text(error: BaseException) -> str:
+    return clipped(redact(str(error) if isinstance(error, Stuck) else f"{type(error).__name__}: {error}"))
+
+
+def _late(call: StepCall) -> DeadlineExceeded:
+    return DeadlineExceeded(f"the step {call.name!r} took longer than {call.timeout_s:g} s")

@@ -1,0 +1,456 @@
+"""`Runner`: works on runs on one node, and takes over those that have no owner.
+
+Nodes find work in the Store. Each polls every few seconds for runs that are due, and for runs whose owner has
+left the cluster. A node that starts a run works on it itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import math
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
+
+from ...errors import Conflict, CorruptData, CoterieError
+from ...kernel import Runtime, read_all
+from ...kernel.telemetry import Counter, Meter
+from ...ports.background import Background, cancel_and_wait, wait_at_most
+from ...ports.store import Check, Commit
+from ...ports.usage import Usage
+from .keys import joined, path_in_index
+from .ownership import delete, stale_pieces
+from .places import Places
+from .queues import Queue
+from .records import Head, Status, read_head
+from .run import Run
+from .runs import LOOK_S, WAKE, Runs
+
+if TYPE_CHECKING:
+    from .workflow import Workflow
+
+__all__ = ["Runner"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_PAGE = 500
+"""How many runs a node takes at once."""
+_AT_ONCE = 20
+"""How many runs of a queue one commit takes."""
+_HEAD_START_S = 0.05
+"""How long this node leaves the places in a queue to the one that it has told of them."""
+_MOST_RUNS = 20_000
+"""How many runs a node works on. Others wait for a node that has room."""
+_MOST_TAKEOVERS = 10
+"""A run is parked after this many takeovers in a row without a new record."""
+_GRACE_S = 0.02
+"""When a timer fires, the other nodes leave the run to the node it is assigned to for this long."""
+_FIRST_PAGE = 32
+"""Most polls find only a few due runs, ahead of many that sleep."""
+
+
+class Runner(Runs):
+    """The runs that this node works on."""
+
+    def __init__(self, runtime: Runtime, workflows: Mapping[str, Workflow[..., Any]]) -> None:
+        super().__init__(runtime, workflows)
+        self.name: str = runtime.name
+        self.bindings: Mapping[object, Any] = runtime.bindings
+        self.runs: dict[str, Run] = {}
+        """By path."""
+        self.leaving: bool = False
+        """Whether the node is shutting down, and starts nothing new."""
+        self.events: Counter = Counter(
+            "coterie_workflow_events_total",
+            "Runs of workflows: started, adopted, and how they ended.",
+            ("workflow", "event"),
+        )
+        self.meters: dict[str, Meter] = {name: Meter("workflow") for name in workflows}
+        self._background = Background(runtime.ports.entropy.random)
+        self._claiming: set[str] = set()
+        self._names = {workflow.base for workflow in workflows.values()}
+        self._claims = itertools.count()
+        self._retired: tuple[Run, ...] = ()
+        self._due = asyncio.Event()
+        self._orphaned = asyncio.Event()
+        self._has_places = asyncio.Event()
+        """Whether a queue may have a place for a run that waits."""
+
+    async def _create(self, head: Head) -> None:
+        if head.ready and self._has_room and not head.queue:
+            owned = self._owned(head)
+            await self._claim(self._creation(owned), [owned], adopted=False)
+        elif head.queued:
+            await self.store.commit(self._creation(head))
+            self._has_places.set()
+        else:
+            await super()._create(head)
+        self.events.add((head.workflow, "started"))
+
+    async def _settled(self, path: str) -> Head:
+        run = self.runs.get(path)
+        if run is not None:
+            await run.over.wait()
+            if run.head.is_settled:
+                return run.head
+        return await super()._settled(path)
+
+    async def _wake_somebody(self, head: Head) -> None:
+        self._due.set()
+        if not self._has_room or head.workflow not in self.workflows:
+            await super()._wake_somebody(head)
+
+    # The life of a node.
+
+    def prepare(self) -> None:
+        """Let others tell this node that there is work."""
+        self._runtime.control.answer(WAKE, self.wake)
+        self._membership.followers.append(lambda _event: self._orphaned.set())
+        self._membership.followers.append(lambda _event: self._due.set())
+
+    def wake(self) -> bool:
+        """Look at once for runs that are due."""
+        self._due.set()
+        return True
+
+    def run(self) -> None:
+        """Begin to look for work."""
+        self._background.run("workflows that are due", self._take_due)
+        self._background.run("workflows without a node", self._take_orphans)
+        self._background.run("workflows of this node", self._reconcile)
+        self._background.run("places in queues", self._share_places)
+
+    async def retire(self) -> None:
+        """Take no new runs. Steps in progress may finish; runs that only wait are stopped."""
+        self.leaving = True
+        await self._background.stop()
+        self._retired = tuple(self.runs.values())
+        for run in self._retired:
+            run.stop(idle_only=True)
+
+    async def drain(self, timeout_s: float) -> None:
+        """Wait for the steps in progress, and hand each run over as soon as its step has ended."""
+        if self._retired:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.gather(*map(self._release, self._retired))
+                    await self._wake([node for node in self.nodes if node.id != self._runtime.id])
+
+    async def _release(self, run: Run) -> None:
+        """Hand a run over. Unlike a takeover from a dead node, this does not count against the run."""
+        await run.over.wait()
+        if run.head.status is Status.RUNNING:
+            with suppress(CoterieError):  # Then another node takes it over once this one has left.
+                await self.store.commit(
+                    self.keys.change(run.head, run.version, run.head.released(self.clock.time()))
+                )
+
+    async def close(self) -> None:
+        """Stop all runs without writing to the Store. Idempotent."""
+        self.leaving = True
+        await self._background.stop()
+        runs = tuple(self.runs.values())
+        for run in runs:
+            run.stop()
+        await cancel_and_wait([run.task for run in runs])
+
+    # Work that this node takes.
+
+    @property
+    def _has_room(self) -> bool:
+        return not self.leaving and len(self.runs) < _MOST_RUNS
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether the node is close to its limit of runs."""
+        return len(self.runs) > 0.9 * _MOST_RUNS
+
+    @property
+    def usage(self) -> Usage:
+        """How many runs the node works on, and how many it may."""
+        return Usage("workflows", "runs", len(self.runs), _MOST_RUNS)
+
+    def _owned(self, head: Head, **changes: Any) -> Head:
+        """Return `head` with this node as the owner."""
+        claim, began = f"{self._runtime.id}.{next(self._claims)}", head.began or self.clock.time()
+        return msgspec.structs.replace(
+            head,
+            status=Status.RUNNING,
+            owner=self._runtime.id,
+            node=self.name,
+            claim=claim,
+            began=began,
+            due=0.0,
+            ready=False,
+            queued=False,
+            signals=(),
+            idle=head.idle and head.cause is not None,
+            **changes,
+        )
+
+    async def _claim(self, commit: Commit, heads: Sequence[Head], *, adopted: bool = True) -> None:
+        """Commit `heads`, which name this node as their owner, and start working on them."""
+        paths = [head.path for head in heads]
+        self._claiming.update(paths)
+        try:
+            version = await self.store.commit(commit)
+        finally:
+            self._claiming.difference_update(paths)
+        for path, head in zip(paths, heads, strict=True):
+            if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
+                if other.version > version:
+                    continue
+                other.stop()
+            run = self.runs[path] = Run(self, self.workflows[head.workflow], head, version, adopted=adopted)
+            run.task.add_done_callback(partial(self._over, run))
+            if adopted:
+                self.events.add((head.workflow, "adopted"))
+
+    def _over(self, run: Run, _task: object) -> None:
+        run.over.set()
+        if self.runs.get(run.path) is run:
+            del self.runs[run.path]
+        if (news := self._looking.get(run.path)) is not None:
+            news.set()
+        if run.head.status is not Status.RUNNING:
+            self.events.add((run.head.workflow, run.head.status.value))
+            self._measure(run.head)
+        if run.head.queue:
+            self._has_places.set()
+        if not run.head.has_ended or len(self.runs) == _MOST_RUNS - 1:
+            self._due.set()  # There is room, or the run itself may be due again, such as to be undone.
+
+    def _measure(self, head: Head) -> None:
+        meter = self.meters[head.workflow]
+        meter.count += head.is_settled
+        meter.errors += head.status in {Status.FAILED, Status.PARKED}
+        if head.has_ended:  # By the wall clocks of up to two nodes.
+            meter.ended(max(0.0, head.ended - head.created))
+
+    async def _take_due(self) -> NoReturn:
+        """Take the runs whose time has come, forever."""
+        while True:
+            self._due.clear()
+            now = self.clock.time()
+            wake_at = now + LOOK_S
+            after, more = "", True
+            while more and self._has_room:
+                page = await self.store.scan(
+                    self.keys.due, after=after, limit=_PAGE if after else _FIRST_PAGE
+                )
+                ready, latest = [], -math.inf
+                for distance, share in enumerate(self._shares([entry.key for entry in page.entries])):
+                    for index in share:
+                        due = float(index[len(self.keys.due) :].partition("/")[0])
+                        latest, due = max(latest, due), due + (_GRACE_S if distance else 0.0)
+                        if due <= now:
+                            ready.append(index)
+                        else:
+                            wake_at = min(wake_at, due)
+                await self._take(ready)
+                more = page.more and latest <= now
+                after = page.entries[-1].key if page.entries else ""
+            for queue in self.queues.values():
+                wake_at = min(wake_at, await self._take_queued(queue))
+            await wait_at_most(self._due, max(0.0, wake_at - self.clock.time()))
+
+    async def _share_places(self) -> NoReturn:
+        """Let any node take the runs that have places now, so that all nodes take part."""
+        while True:
+            await self._has_places.wait()
+            self._has_places.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_HEAD_START_S):
+                    await self._wake(self.nodes)
+            # Perhaps that node cannot take them.
+            asyncio.get_running_loop().call_later(_HEAD_START_S, self._due.set)
+
+    async def _take_queued(self, queue: Queue) -> float:
+        """Take the runs that a queue has places for; return when its rate lets the next one begin."""
+        places = Places(self.store, self.keys, queue)
+        while self._has_room and len(places.passed_over) < _PAGE:
+            indexes = await places.next(self.clock.time(), _AT_ONCE)
+            if not indexes:
+                break
+            found = await asyncio.gather(*map(self._find_free, indexes), return_exceptions=True)
+            taken: list[str] = []
+            heads: list[Head] = []
+            commits: list[Commit] = []
+            for index, run in zip(indexes, found, strict=True):
+                if isinstance(run, tuple):
+                    head, version = run
+                    taken.append(index)
+                    heads.append(self._owned(head, place=self.keys.place(head)))
+                    commits.append(self.keys.change(head, version, heads[-1]))
+                elif run is None or isinstance(run, CorruptData):
+                    places.passed_over.add(index)
+                else:
+                    raise run
+            if not taken:
+                continue
+            try:
+                await self._claim(joined(places.commit(taken), *commits), heads)
+            except Conflict:  # Another node was quicker, or one of them was cancelled.
+                self._due.set()
+                break
+        if len(places.passed_over) >= _PAGE and any(
+            await asyncio.gather(*map(self._set_aside, places.passed_over))
+        ):
+            self._due.set()
+        return places.free_at
+
+    async def _set_aside(self, index: str) -> bool:
+        """Let a run that no node knows wait outside of its queue: many of them would hold up all others."""
+        with suppress(Conflict, CorruptData):
+            entry = await self.store.get(self.keys.head(path_in_index(index)))
+            head = None if entry is None else read_head(entry.value)
+            if entry is None or head is None or self.keys.index(head) != index:
+                return False
+            if all(head.workflow not in node.workflows for node in self.nodes):
+                aside = msgspec.structs.replace(head, queued=False)
+                await self.store.commit(self.keys.change(head, entry.version, aside))
+                return True
+        return False
+
+    async def _take_orphans(self) -> NoReturn:
+        """Take over the runs of nodes that have left the cluster, forever."""
+        while True:
+            self._orphaned.clear()
+            after = ""
+            while self._has_room and self._membership.membership.joined:
+                page = await self.store.scan(self.keys.owned, after=after, limit=1)
+                if not page.entries:
+                    break
+                owner = page.entries[0].key[len(self.keys.owned) :].partition("/")[0]
+                if owner != self._runtime.id and not await self._membership.is_member(owner):
+                    _log.info("the node %s is gone: its workflows continue elsewhere", owner)
+                    await self._adopt(owner)
+                after = f"{self.keys.owned}{owner}0"  # "0" comes after "/": on to the next owner.
+            await wait_at_most(self._orphaned, LOOK_S)
+
+    async def _adopt(self, owner: str) -> None:
+        prefix = f"{self.keys.owned}{owner}/"
+        after, more = "", True
+        while more and self._has_room:
+            page = await self.store.scan(prefix, after=after, limit=_PAGE)
+            await self._take([entry.key for entry in page.entries])
+            after, more = page.entries[-1].key if page.entries else "", page.more
+
+    async def _reconcile(self) -> NoReturn:
+        """Compare the runs in memory with those that the Store assigns to this node, forever.
+
+        They differ if the answer to a claim was lost, or if a run was taken away during a long step.
+        """
+        while True:
+            await asyncio.sleep(LOOK_S)
+            known = {*self.runs, *self._claiming}
+            entries = await read_all(self.store, f"{self.keys.owned}{self._runtime.id}/")
+            owned = {path_in_index(entry.key): entry.key for entry in entries}
+            for path in sorted(known - owned.keys()):
+                await self._stop_if_replaced(path)
+            await self._take([index for path, index in owned.items() if path not in known][:_PAGE])
+
+    async def _stop_if_replaced(self, path: str) -> None:
+        """Interrupt a run that this node still works on but no longer owns."""
+        if (run := self.runs.get(path)) is not None:
+            entry = await self.store.get(self.keys.head(path))
+            if (
+                entry is None or read_head(entry.value).claim != run.head.claim
+            ) and not run.task.cancelling():
+                run.stop()
+
+    def _shares(self, indexes: Sequence[str]) -> list[list[str]]:
+        """Divide runs among the nodes, this node's share first, so that nodes rarely race for a run."""
+        ids = sorted({self._runtime.id, *(node.id for node in self.nodes)})
+        rank = ids.index(self._runtime.id)
+        shares: list[list[str]] = [[] for _ in ids]
+        for index in indexes:
+            shares[(zlib.crc32(index.encode()) - rank) % len(ids)].append(index)
+        return shares
+
+    async def _take(self, indexes: Sequence[str]) -> None:
+        """Take the runs behind these index entries, unless other nodes get there first."""
+        for share in filter(None, self._shares(indexes)):
+            taken = await asyncio.gather(*map(self._take_one, share), return_exceptions=True)
+            for index, error in zip(share, taken, strict=True):
+                if isinstance(error, CorruptData):
+                    _log.error("skipping %s: %s", index, error)
+                elif isinstance(error, BaseException) and not isinstance(error, Conflict):
+                    raise error
+
+    async def _take_one(self, index: str) -> None:
+        """Take the run that an index entry stands for, or let it wait for a place in its queue."""
+        found = await self._find_free(index)
+        if found is None:
+            return
+        head, version = found
+        if head.needs_place:
+            await self.store.commit(
+                self.keys.change(head, version, msgspec.structs.replace(head, queued=True))
+            )
+            return
+        owned = self._owned(head, takeovers=head.takeovers + (head.status is Status.RUNNING))
+        if owned.takeovers > _MOST_TAKEOVERS:
+            owned = await self._count_again(owned)
+        await self._claim(self.keys.change(head, version, owned), [owned] if owned.owner else [])
+
+    async def _find_free(self, index: str) -> tuple[Head, int] | None:
+        """Return the run that an index entry stands for, with its version, if this node can take it."""
+        path = path_in_index(index)
+        if path in self._claiming:  # Perhaps not for the first time, and its node is gone: look again.
+            self._orphaned.set()
+            return None
+        if path in self.runs:
+            await self._stop_if_replaced(path)
+            return None
+        if path.partition("/")[0] not in self._names:
+            return None
+        entry = await self.store.get(self.keys.head(path))
+        if entry is None:
+            return None
+        head = read_head(entry.value)
+        if head.has_ended:  # Its node has died while it deleted the journal.
+            await self._finish(head, entry.version, index)
+            return None
+        return (head, entry.version) if self.keys.index(head) == index and await self._knows(head) else None
+
+    async def _finish(self, head: Head, version: int, index: str) -> None:
+        """Delete what a run that has ended does not need any more."""
+        journal = await read_all(self.store, self.keys.journal(head.path, head.turn))
+        past = await self.store.get(self.keys.past(head.path))
+        kept = (head.arguments, head.result, b"" if past is None else past.value)
+        pieces = await stale_pieces(self.store, self.keys, head.path, *kept)
+        await delete(
+            self.store,
+            [*(entry.key for entry in journal), *pieces, index],
+            (Check(self.keys.head(head.path), version),),
+        )
+
+    async def _count_again(self, head: Head) -> Head:
+        """Park a run that was taken over too often, unless it has recorded something meanwhile."""
+        recorded = len(await read_all(self.store, self.keys.journal(head.path, head.turn)))
+        if recorded > head.recorded:
+            return msgspec.structs.replace(head, takeovers=1, recorded=recorded)
+        error = f"{_MOST_TAKEOVERS} nodes in a row have died at the same step of this run"
+        return msgspec.structs.replace(
+            head, status=Status.PARKED, owner="", place="", error=error, takeovers=0
+        )
+
+    async def _knows(self, head: Head) -> bool:
+        """Return whether this version of the program can continue a run."""
+        workflow = self.workflows.get(head.workflow)
+        if workflow is None:
+            return False
+        arguments = await self.payloads(head.path).read(head.arguments)
+        try:
+            workflow.check(arguments, head.patches)
+        except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
+            _log.warning("the workflow %s is left to another version of the program: %s", head.path, error)
+            return False
+        return True

@@ -1,0 +1,386 @@
+"""What the body of a workflow can await. No I/O: the body only says what is to be done."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from datetime import UTC, datetime
+from types import coroutine
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+
+import msgspec
+
+from ...calls.resilience import Retry
+from ...errors import InvalidArgument, InvalidConfiguration
+from ...kernel import Execution, Record, SelfRecording, Step
+from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
+from ...ports.context import CURRENT
+from .records import FOREVER_S
+from .signals import Signal
+
+if TYPE_CHECKING:
+    from .ownership import OwnedRun
+
+__all__ = [
+    "Awaited",
+    "Body",
+    "ContinueCall",
+    "Coro",
+    "GatherCall",
+    "SleepCall",
+    "StepCall",
+    "StepExecution",
+    "WaitCall",
+    "ask",
+    "body_here",
+    "gather",
+    "isolated",
+    "now",
+    "patched",
+    "sleep",
+    "step",
+    "step_here",
+    "step_key",
+    "wait_for",
+]
+
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
+Coro: TypeAlias = Coroutine[Any, Any, R]
+"""What type checkers report if nobody awaits it."""
+
+_MOST_BRANCHES = 1000
+_IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
+
+
+class Body:
+    """The context of a body, in which `step` and its siblings number their calls.
+
+    Each branch of a `gather` counts separately, so positions do not depend on which branch is faster.
+    """
+
+    def __init__(
+        self, patches: Mapping[str, bool], now: float, names: set[str], answers: dict[str, bytes]
+    ) -> None:
+        self.patches: Mapping[str, bool] = patches
+        """Whether the run began with each patch of the workflow."""
+        self.now: float = now
+        """When the body's last call ended, in seconds since 1970."""
+        self.names: set[str] = names
+        """The names that the program has given to steps of the run."""
+        self.answers: dict[str, bytes] = answers
+        """The run's answers to queries, by name."""
+        self.pending: dict[str, str] = {}
+        """The names of calls that were not awaited yet, by position."""
+        self.prefix: str = ""
+        """The prefix of positions; empty outside a `gather`."""
+        self._calls = 0
+
+    def branch(self, position: str, number: int) -> Body:
+        """Return the context for one branch of the `gather` at `position`."""
+        branch = Body(self.patches, self.now, self.names, self.answers)
+        branch.prefix = f"{position}.{number:04}."
+        return branch
+
+    def number(self, name: str) -> str:
+        """Return the position of the call that is being made. Positions sort in the order of the calls."""
+        self._calls += 1
+        position = f"{self.prefix}{self._calls:06}"
+        self.pending[position] = name
+        return position
+
+
+class StepCall(msgspec.Struct, frozen=True, eq=False):
+    """A step that the body of a workflow has called."""
+
+    body: Body
+    position: str
+    name: str
+    function: Callable[..., Awaitable[Any]]
+    arguments: tuple[Any, ...]
+    digest: bytes
+    """Of the arguments."""
+    result: Codec[Any]
+    undo: Callable[..., Awaitable[object]] | None
+    retry: Retry | None
+    timeout_s: float | None
+    pivot: bool
+
+    @property
+    def is_transaction(self) -> bool:
+        """Whether the step's own commit writes its record. Without a record, such a step had no effect."""
+        return isinstance(self.function, SelfRecording)
+
+
+class SleepCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A sleep that the body of a workflow has called."""
+
+    body: Body
+    position: str
+    seconds: float
+    name: str = "sleep"
+
+
+class GatherCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """Branches that are to run side by side."""
+
+    body: Body
+    position: str
+    branches: tuple[Coro[Any], ...]
+    result: type[Any]
+    """Whether the body gets a list or a tuple."""
+
+
+class WaitCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A signal that the body of a workflow waits for."""
+
+    body: Body
+    position: str
+    name: str
+    signal: Signal[Any]
+    timeout_s: float | None
+
+
+class ContinueCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A call of `continue_as_new`. `workflow` is the version to continue with."""
+
+    body: Body
+    position: str
+    workflow: Any
+    arguments: bytes
+    name: str = "continue_as_new"
+
+
+Awaited: TypeAlias = StepCall | SleepCall | GatherCall | WaitCall | ContinueCall
+
+
+class StepExecution(Execution):
+    """The execution of one step: what the function changes through handles happens once.
+
+    With `own`, the first change is the step itself, and its commit writes that record.
+    """
+
+    def __init__(self, run: OwnedRun, key: str, step: str, own: Record | None = None) -> None:
+        Execution.__init__(self, run.journal, f"{key}/", None if own is None else Step(run.journal, key, own))
+        self.run: OwnedRun = run
+        self._of = step  # The key of the step, also in its undo.
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the step."""
+        return hashlib.blake2b(self._of.encode(), digest_size=16).hexdigest()
+
+
+def step(
+    fn: Callable[[*Ts], Awaitable[R]],
+    /,
+    *args: *Ts,
+    undo: Callable[[*Ts], Awaitable[object]] | None = None,
+    retry: Retry | None = None,
+    timeout_s: float | None = None,
+    pivot: bool = False,
+    name: str = "",
+) -> Coro[R]:
+    """Call `fn(*args)` and record the result. When the body is replayed, return the recorded result.
+
+    A transaction takes effect exactly once. Any other function runs at least once, because its node may die
+    before the result is recorded. Its changes through handles still happen once, and `step_key()` is the same
+    on every attempt. `fn` and `undo` get copies of the arguments.
+
+    If the run later fails or is cancelled, `undo(*args)` runs. A transaction is undone only if it committed.
+    Any other step is undone if it may have had an effect, so its `undo` must also be correct if it had none.
+
+    `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
+    each attempt. Errors that the app declares are raised at once, without retries.
+
+    A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
+    unless the pivot itself raises a declared error or certainly had no effect.
+
+    If you give the step a `name`, it must be unique within the run.
+    """
+    body = body_here("step(...)")
+    default_name, result = _described(fn, undo, len(args))
+    if name in body.names:
+        raise InvalidArgument(
+            f"two steps of this run are called {name!r}", hint="give one of them another name"
+        )
+    if name:
+        body.names.add(name)
+    name = name or default_name
+    if not name:
+        raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
+    if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
+        raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
+    if pivot and (undo is not None or body.prefix):
+        raise InvalidArgument(
+            f"the step {name!r} cannot be a pivot: it has an undo, or is inside a gather",
+            hint="after a pivot, nothing is undone: make it a step of its own",
+        )
+    recognized = digest(name, args)
+    kept = args if undo is None else isolated(args)  # The body may change them before the undo runs.
+    return ask(
+        StepCall(body, body.number(name), name, fn, kept, recognized, result, undo, retry, timeout_s, pivot)
+    )
+
+
+def sleep(seconds: float) -> Coro[None]:
+    """Pause the run. It wakes on time even if its node dies, and a long sleep uses no memory."""
+    body = body_here("sleep(...) of a workflow")
+    if not 0 <= seconds <= FOREVER_S:
+        raise InvalidArgument(f"a workflow sleeps for 0 s to 100 years, not for {seconds!r} s")
+    return cast("Coro[None]", ask(SleepCall(body=body, position=body.number("sleep"), seconds=seconds)))
+
+
+@overload
+def wait_for(signal: Signal[R]) -> Coro[R]: ...
+@overload
+def wait_for(signal: Signal[R], *, timeout_s: float) -> Coro[R | None]: ...
+def wait_for(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any]:
+    """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
+
+    Signals that arrived earlier are returned first, in order. A waiting run uses no memory.
+    """
+    body = body_here("wait_for(...)")
+    if timeout_s is not None and not 0 <= timeout_s <= FOREVER_S:
+        raise InvalidArgument(f"a workflow waits for 0 s to 100 years, not for {timeout_s!r} s")
+    name = f"signal {signal.name}"
+    position = body.number(name)
+    return ask(WaitCall(body=body, position=position, name=name, signal=signal, timeout_s=timeout_s))
+
+
+@overload
+def gather(first: Coro[A], second: Coro[B], /) -> Coro[tuple[A, B]]: ...
+@overload
+def gather(first: Coro[A], second: Coro[B], third: Coro[C], /) -> Coro[tuple[A, B, C]]: ...
+@overload
+def gather(
+    first: Coro[A], second: Coro[B], third: Coro[C], fourth: Coro[D], /
+) -> Coro[tuple[A, B, C, D]]: ...
+@overload
+def gather(many: Iterable[Coro[R]], /) -> Coro[list[R]]: ...
+def gather(*branches: Any) -> Coro[Any]:
+    """Run steps, or coroutines that call steps, concurrently, and return their results in order.
+
+    Takes up to four arguments, or one iterable of up to 1,000. Waits for all of them even if one fails, and
+    then raises the first error in argument order.
+    """
+    body = body_here("gather(...) of a workflow")
+    several = len(branches) != 1 or inspect.isawaitable(branches[0])
+    found = tuple(branches if several else branches[0])
+    if len(found) > _MOST_BRANCHES or not all(hasattr(each, "send") for each in found):
+        raise InvalidArgument(
+            f"gather takes up to {_MOST_BRANCHES} steps or coroutines, not {len(found)}: {found!r:.100}",
+            hint="for more, start a workflow for each",
+        )
+    result = tuple if several else list
+    return ask(GatherCall(body=body, position=body.number("gather"), branches=found, result=result))
+
+
+def patched(name: str) -> bool:
+    """Return whether the patch `name` was declared when the run started. Replays get the same answer.
+
+    For example:
+
+        @app.workflow(patches=("fraud",))
+        async def checkout(order: Order) -> str:
+            if patched("fraud"):
+                await step(check_fraud, order)
+    """
+    patches = body_here("patched(...)").patches
+    if name not in patches:
+        raise InvalidArgument(
+            f"the workflow has no patch {name!r}", hint=f"declare it: @app.workflow(patches=({name!r},))"
+        )
+    return patches[name]
+
+
+def now() -> datetime:
+    """Return when the last step, sleep or wait ended, in UTC. Replays get the same answer."""
+    return datetime.fromtimestamp(body_here("now() of a workflow").now, UTC)
+
+
+def step_key() -> str:
+    """Return the idempotency key of the running step: the same at each attempt, and in its undo."""
+    return step_here("step_key()").step_key
+
+
+def step_here(what: str) -> StepExecution:
+    """Return the step that calls `what`; raise `InvalidArgument` outside a step."""
+    here = CURRENT.get(None)
+    execution = None if here is None else here.execution
+    if not isinstance(execution, StepExecution):
+        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow")
+    return execution
+
+
+@coroutine
+def ask(call: Awaited) -> Generator[Any, Any, Any]:
+    """Return what the body awaits to get the result of `call`."""
+    return (yield call)
+
+
+def body_here(what: str) -> Body:
+    """Return the body that calls `what`; raise `InvalidArgument` outside of any."""
+    here = CURRENT.get(None)
+    body = None if here is None else here.execution
+    if not isinstance(body, Body):
+        raise InvalidArgument(
+            f"{what} is for the body of a workflow",
+            hint="declare the function with @app.workflow; within a step, call what you need directly",
+        )
+    return body
+
+
+def isolated(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return a copy of arguments. A replay skips the step, so the body must not see what a step changes."""
+    return arguments if _IMMUTABLE.issuperset(map(type, arguments)) else deepcopy(arguments)
+
+
+def _name_of(function: Any) -> str:
+    return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
+
+
+def _misfit(function: Any, count: int) -> str:
+    """Return why a function cannot be called with so many arguments, or nothing."""
+    called: Any = function
+    if isinstance(function, SelfRecording):
+        called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
+    if inspect.isroutine(called):
+        with suppress(ValueError):  # A C function may have no signature.
+            try:
+                inspect.signature(called, follow_wrapped=False).bind(*range(count))
+            except TypeError as error:
+                return str(error)
+    return ""
+
+
+@functools.lru_cache(maxsize=4096)
+def _described(function: Any, undo: Any, count: int) -> tuple[str, Codec[Any]]:
+    """Check that a step and its undo take `count` arguments; return the step's name and result codec."""
+    for each in (function, undo):
+        if each is not None and (misfit := _misfit(each, count)):
+            raise InvalidArgument(f"{_name_of(each)} does not take the arguments of the step: {misfit}")
+    try:
+        return _name_of(function), result_codec(function)
+    except InvalidConfiguration as error:
+        why = f"the result of the step {_name_of(function)!r}: {error.message}"
+        raise InvalidConfiguration(why, hint=error.hint) from error
+
+
+def digest(what: str, arguments: Any) -> bytes:
+    """Return a digest of arguments; raise `InvalidArgument` if they cannot be encoded."""
+    try:
+        return hashlib.blake2b(canonical(arguments), digest_size=8).digest()
+    except UNENCODABLE as error:
+        raise InvalidArgument(
+            f"an argument of {what} cannot be compared when the body is replayed: {error}",
+            hint="pass plain values, and open files, connections and the like in the function itself",
+        ) from error

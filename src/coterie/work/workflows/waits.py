@@ -1,0 +1,157 @@
+"""How a run waits for a time, a signal or a child, and when it leaves its node's memory meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+import msgspec
+
+from ...kernel import Record
+from ...ports.background import cancel_and_wait
+from ...ports.store import Check, Commit, Put, version_of
+from .keys import joined
+from .player import Left
+from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_signals
+from .runs import LOOK_S
+from .steps import Coro, SleepCall, StepCall, WaitCall
+
+if TYPE_CHECKING:
+    from .run import Run
+
+__all__ = ["Waits"]
+
+T = TypeVar("T")
+
+_POLL_S = 1.0
+"""How often a waiting branch of a gather checks for its signal, and whether the other branches wait too."""
+_SHORT_S = 10.0
+"""A run that has nothing to do for longer than this is suspended."""
+_LONGEST_EVICTION_S = 600.0
+"""How long a parent that was evicted from a crowded node may take to notice that its child has ended."""
+
+
+class _Wait(NamedTuple):
+    until: float
+    signal: str = ""
+
+
+class Waits:
+    """The waits of one run. Once all its branches only wait, each raises `Left`, and `suspend` follows."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._clock = run.node.clock
+        self._open: dict[str, _Wait] = {}
+        self._suspended: tuple[_Wait, ...] = ()
+
+    async def sleep(self, call: SleepCall, record: Record | None) -> Record:
+        """Record when a sleep ends, unless `record` already says so, and wait until then."""
+        run = self._run
+        if record is None:
+            now, key = self._clock.time(), run.key_of(call)
+            record = Record(call.name, encode(now + call.seconds), encode(Detail(now)))
+            if call.seconds > _SHORT_S and not run.gathers:  # One commit both records and suspends.
+                put, due = await run.put(key, record), now + call.seconds
+                await run.move(put, status=Status.DUE, due=due, owner="", takeovers=0, idle=True)
+                raise Left
+            await run.write(key, record)
+        until = _time_in(record)
+        if run.head.cause is None and self._clock.time() < until:
+            while self._clock.time() < until:
+                await self._idle(call.position, _Wait(until))
+            await run.check_owned()
+        return record
+
+    async def signal(self, call: WaitCall) -> Record:
+        """Take the oldest signal of a kind from the mailbox, or wait until one arrives or time runs out."""
+        run, key = self._run, self._run.key_of(call)
+        until = self._clock.time() + (FOREVER_S if call.timeout_s is None else call.timeout_s)
+        if (recorded := (await run.read()).get(key + UNTIL)) is not None:
+            until = _time_in(recorded[0])
+        elif call.timeout_s is not None:
+            await run.write(key + UNTIL, Record("until", encode(until), encode(Detail(self._clock.time()))))
+        while True:
+            mail, unchanged = await self._mailbox()
+            first = next((signal for signal in mail if signal[0] == call.signal.name), None)
+            if first is None and self._clock.time() < until:
+                await self._idle(call.position, _Wait(until, call.signal.name))
+                continue
+            value, taking = b"", Commit()
+            if first is not None:
+                mail.remove(first)
+                if run.session is not None:
+                    run.session.load(dict(mail).get(SEEN, b"").decode())
+                value = run.payloads.open(first[1])
+                taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
+            record = Record(call.name, value, encode(Detail(self._clock.time(), seen=run.seen)))
+            checks = (*run.journal.conditions(key).checks, unchanged)
+            recording = Commit((await run.put(key, record),), (), checks)
+            if await run.commit(joined(recording, taking)) is not None:
+                run.journal.add(key, record)
+                return record
+            await run.check_owned()  # Still ours, so another signal has arrived.
+
+    async def child(self, call: StepCall, waiting: Coro[T]) -> T:
+        """Wait for a child. Parents leave a crowded node, or there would be no room for their children."""
+        task = asyncio.create_task(waiting)
+        try:
+            while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
+                self._open.pop(call.position, None)
+                if self._run.node.is_crowded:
+                    now = self._clock.time()
+                    away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _LONGEST_EVICTION_S)
+                    self._open[call.position] = _Wait(now + away_s)
+                self._leave_if_idle()
+            return task.result()
+        finally:
+            self._open.pop(call.position, None)
+            if not task.done():
+                await cancel_and_wait([task])
+
+    async def suspend(self) -> None:
+        """If the run was left because it only waits, record what wakes it. Any node may then continue it."""
+        run, signals = self._run, tuple(sorted({wait.signal for wait in self._suspended if wait.signal}))
+        while self._suspended:
+            due = min(wait.until for wait in self._suspended)
+            head = msgspec.structs.replace(
+                run.head, status=Status.DUE, due=due, owner="", signals=signals, takeovers=0
+            )
+            mail, unchanged = await self._mailbox()
+            if any(name in signals for name, _ in mail):
+                head = head.released(self._clock.time())
+            if await run.replace(head, Commit(checks=(unchanged,))):
+                return
+            await run.check_owned()
+
+    async def _mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
+        """Return the pending signals, and a check that fails if they change."""
+        node = self._run.node
+        key = node.keys.mail(self._run.head.path)
+        entry = await self._run.answer(partial(node.store.get, key))
+        return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
+
+    async def _idle(self, position: str, wait: _Wait) -> None:
+        """Wait for a moment, or raise `Left` if the whole run has nothing to do."""
+        self._open[position] = wait
+        try:
+            self._leave_if_idle()
+            await self._run.pause(max(0.0, min(_POLL_S, wait.until - self._clock.time())))
+        finally:
+            del self._open[position]
+        if self._suspended:
+            raise Left
+
+    def _leave_if_idle(self) -> None:
+        run, waits = self._run, self._open.values()
+        if not self._suspended and len(waits) == run.branches:
+            first = min(waits)
+            if first.until - self._clock.time() > _SHORT_S or (first.signal and not run.gathers):
+                self._suspended = tuple(waits)
+        if self._suspended or run.halted:
+            raise Left
+
+
+def _time_in(record: Record) -> float:
+    return msgspec.msgpack.decode(record.result, type=float)

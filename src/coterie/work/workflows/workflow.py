@@ -1,0 +1,441 @@
+"""`@app.workflow`: how a program starts runs of a workflow, and controls them."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import math
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, get_type_hints, overload
+
+import msgspec
+
+from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
+from ...kernel import Execution, checked_function, checked_name, current_step
+from ...kernel.execution import before_effect
+from ...kernel.tenancy import tenant_prefix
+from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
+from ...ports.context import current, load_session, note_failure
+from .body import Stuck
+from .history import fork, terminate
+from .options import OPTIONS, Options
+from .queries import Query
+from .queues import Queue
+from .records import Status, path_of
+from .runs import Runs
+from .signals import Signal
+from .steps import ContinueCall, Coro, ask, body_here, digest
+
+__all__ = ["Handle", "Workflow"]
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
+
+_NO_OPTIONS = Options()
+_AT_ONCE = 100
+"""How many runs `start_many` starts at the same time."""
+
+
+class Handle(Generic[R]):
+    """A reference to a run of a workflow. It works on any node, and in any connected program."""
+
+    def __init__(self, workflow: Workflow[..., R], id_: str) -> None:
+        self.id: str = id_
+        self.workflow = workflow
+        self._path = path_of(workflow.name, id_)
+
+    @property
+    def path(self) -> str:
+        """The run's name on the command line: `checkout/order-7`."""
+        prefix = self.workflow.id_prefix()
+        return path_of(self.workflow.name, prefix + self.id) if prefix else self._path
+
+    def __repr__(self) -> str:
+        return f"<run {self._path}>"
+
+    async def _runs(self) -> Runs:
+        runs = self.workflow.runs()
+        await runs.check_access(self.workflow.name, self.path, self.id)
+        return runs
+
+    async def result(self) -> R:
+        """Wait for the run to end, and return its result.
+
+        Raises the error that the run failed with, `Cancelled`, `Parked` if it needs a person, or `NotFound`.
+        If the caller is cancelled or its deadline passes, the run continues.
+        """
+        runs = await self._runs()
+        head = await runs.wait(self.path)
+        load_session(head.seen)
+        if head.status is Status.DONE:
+            # The run may be one of another version.
+            began: Workflow[..., R] = runs.workflows.get(head.workflow, self.workflow)
+            return began.result.decode(await runs.payloads(self.path).read(head.result))
+        if head.cause is not None and head.has_ended:
+            raise runs.errors.from_failure(head.cause.failure)
+        raise Parked(f"the run {self.path} is parked: {head.error}", hint="fix the cause, then resume it")
+
+    async def cancel(self) -> None:
+        """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone.
+
+        Returns before the undo has finished; `result()` waits for that and raises `Cancelled`. A step in
+        progress is interrupted, and its writes through handles are refused. Raises `Conflict` if the run has
+        reached its pivot.
+        """
+        await _acting((await self._runs()).cancel(self.path))
+
+    async def terminate(self) -> None:
+        """End the run without undoing anything: the last resort if it can neither finish nor be cancelled.
+
+        Works after a pivot, and if no node knows the workflow. `result()` then raises `Cancelled`. Children
+        of the run keep running.
+        """
+        await _acting(terminate(await self._runs(), self.path))
+
+    async def resume(self) -> None:
+        """Continue a parked run from the step where it stopped. Does nothing to other runs."""
+        await _acting((await self._runs()).resume(self.path))
+
+    async def signal(self, signal: Signal[A], value: A) -> None:
+        """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later.
+
+        Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. A step, an
+        idempotent call or an event handler sends a signal exactly once. If other code sends it again after an
+        error with an unknown outcome, the run may receive it twice.
+        """
+        runs, encoded = await self._runs(), signal.encode(value)
+        step = await current_step(f"signal {signal.name} to {self.path}")
+        if step is None or step.result is None:
+            await _acting(runs.signal(self.path, signal.name, encoded, step))
+
+    async def query(self, query: Query[A]) -> A | None:
+        """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
+        shown = await (await self._runs()).query(self.path, query.name)
+        return None if shown is None else query.codec.decode(shown)
+
+    async def follow(self, query: Query[A]) -> AsyncIterator[A]:
+        """Yield the run's answer to `query` and each change, until the run ends or is parked.
+
+        If changes follow each other quickly, you may see only the last one.
+        """
+        async for shown in (await self._runs()).follow(self.path, query.name):
+            yield query.codec.decode(shown)
+
+    async def retry(self) -> None:
+        """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
+        await _acting((await self._runs()).retry(self.path))
+
+    async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
+        """Start a new run that reuses this run's results before `step`, which is a name or a number.
+
+        The new run never undoes the steps that it reuses.
+        """
+        runs = await self._runs()
+        id = id or runs.entropy.identifier()  # noqa: A001
+        await _acting(fork(runs, self.path, step, self.workflow.id_prefix() + id))
+        return Handle(self.workflow, id)
+
+
+class Workflow(Generic[P, R]):
+    """A function whose runs continue until they end, on another node if necessary."""
+
+    def __init__(
+        self,
+        name: str,
+        function: Callable[P, Coro[R]],
+        version: int = 1,
+        patches: tuple[str, ...] = (),
+        *,
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+        queue: Queue | None = None,
+    ) -> None:
+        if type(version) is not int or not 1 <= version <= 1_000_000:
+            raise InvalidConfiguration(
+                f"the version of the workflow {name} must be 1 or more, not {version!r}"
+            )
+        if isinstance(patches, str):
+            raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
+        self.base: str = checked_name("a workflow", name)
+        """The name that all versions share."""
+        self.encrypt: EncryptionKeys | None = encrypt
+        self.per_tenant: bool = per_tenant
+        self.queue: Queue | None = queue
+        """The default queue of its runs."""
+        self.name: str = self.base + (f"@{version}" if version > 1 else "")
+        """Includes the version, unless that is 1: `checkout@2`."""
+        self.patches: tuple[str, ...] = tuple(patches)
+        """Changes to the body that apply only to newer runs; see `patched`."""
+        self._function = function
+        self._signature = inspect.signature(function)
+        self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
+        self._positional = sum(
+            each.kind is each.POSITIONAL_OR_KEYWORD for each in self._signature.parameters.values()
+        )
+        self.arguments: Codec[Any] = self._codec_of_arguments()
+        """For a Struct with a field for each parameter."""
+        self.result: Codec[R] = result_codec(function)
+        functools.update_wrapper(self, function)
+
+    def __repr__(self) -> str:
+        return f"<workflow {self.name}>"
+
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
+        handle = await self._start(args, kwargs)
+        return await handle.result()
+
+    @overload
+    def run(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
+    @overload
+    def run(self: Callable[[*Ts], Coro[A]], *args: *Ts, id: str) -> Coro[A]: ...
+    async def run(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # it takes them all
+        """Start a run, or find the one with this `id`, and wait for its result. See `start`."""
+        handle = await self._start(args, options)
+        return await handle.result()
+
+    @overload
+    def start(self, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]: ...
+    @overload
+    def start(
+        self: Callable[[*Ts], Coro[A]],
+        *args: *Ts,
+        id: str = "",
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: str = "",
+        priority: int = 0,
+        attributes: Mapping[str, str] = {},
+        debounce_s: float = 0.0,
+        longest_s: float = math.inf,
+    ) -> Coro[Handle[A]]: ...
+    async def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
+        """Start a run now, in `after_s` seconds, or `at` a given time, and return its handle.
+
+        With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
+        Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
+        turns.
+
+        `attributes`, such as `{"customer": "ada"}`, make the run searchable: `coterie workflows shop:app
+        --with customer=ada`.
+
+        There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
+        differ. The id is free again once the run has been deleted, by default a week after it ends.
+
+        With `debounce_s`, the run begins once nobody has started the same `id` for that long, or at the
+        latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
+        has begun creates another run, so each run gets its own id, which is in the handle.
+
+        If you use options, pass the workflow's arguments by position.
+        """
+        return await self._start(args, options)
+
+    async def start_many(
+        self: Callable[[*Ts], Coro[A]],
+        many: Iterable[tuple[*Ts]],
+        *,
+        id: Callable[[*Ts], str],  # noqa: A002
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: Callable[[*Ts], str] | None = None,
+        priority: int = 0,
+    ) -> list[Handle[A]]:
+        """Start a run for each tuple of arguments, and return the handles.
+
+        `id` computes a run's id from its arguments, and `key` its key in the queue. If this fails halfway,
+        call it again with the same arguments: it starts the missing runs.
+        """
+        start: Any = functools.partial(
+            cast("Workflow[..., A]", self).start, after_s=after_s, at=at, queue=queue, priority=priority
+        )
+        handles: list[Handle[A]] = []
+        each = iter(many)
+        while part := list(islice(each, _AT_ONCE)):
+            starting = (
+                start(*arguments, id=id(*arguments), key=key(*arguments) if key else "") for arguments in part
+            )
+            handles += await asyncio.gather(*starting)
+        return handles
+
+    def handle(self, id: str) -> Handle[R]:  # noqa: A002
+        """Return the handle of an existing run."""
+        return Handle(self, id)
+
+    async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
+        chosen: dict[str, Any] = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
+        if self.queue is not None and chosen.get("queue") is None:
+            chosen["queue"] = self.queue
+        options = Options(**chosen) if chosen else _NO_OPTIONS
+        runs, here, id_ = self.runs(), current(), options.id
+        if "id" in chosen:
+            path_of(self.name, id_)  # An empty one would start another run each time.
+        if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
+            raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
+        given = self._bind(args, kwargs)
+        runs.operations.authorize("start", self.name, id_, lambda: self._defaults | given)
+        if not id_ and here.execution is not None:
+            id_ = self.id_here(here.execution)
+        changed = {name: value for name, value in given.items() if value != self._defaults[name]}
+        arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
+        if (prefix := self.id_prefix()) and options.key:
+            options = msgspec.structs.replace(options, key=prefix + options.key)
+        id_ = prefix + (id_ or runs.entropy.identifier())
+        await before_effect(here)
+        id_ = await _acting(runs.start(self, id_, arguments, recognized, options))
+        return Handle(self, id_.removeprefix(prefix))
+
+    def id_prefix(self) -> str:
+        """Return what the stored ids of the caller's runs begin with. Empty without `per_tenant`."""
+        return tenant_prefix(self) if self.per_tenant else ""
+
+    def id_here(self, execution: Execution) -> str:
+        """Return the id for the next run that `execution` starts. It is the same on every attempt."""
+        return execution.key(f"workflow {self.name}")
+
+    def on_schedule(self, name: str) -> Callable[[float], Coro[Handle[R]]]:
+        """Return what starts the run of the schedule `name` for a tick, in seconds since 1970.
+
+        There is one run for each tick. It has no arguments, or gets the time of the tick. Raises
+        `InvalidConfiguration` if the workflow takes something else.
+        """
+        if self.per_tenant:
+            raise InvalidConfiguration(
+                f"the workflow {self.name} is kept per tenant, and a schedule has no tenant",
+                hint="schedule a function that starts it within as_tenant(NAME)",
+            )
+        takes_time = bool(self._defaults)
+
+        def arguments(tick: float) -> tuple[datetime, ...]:
+            return (datetime.fromtimestamp(tick, UTC),) if takes_time else ()
+
+        try:
+            self._encode(self._bind(arguments(0.0), {}))
+        except InvalidArgument as error:
+            raise InvalidConfiguration(
+                f"on a schedule, a workflow takes no arguments, or the time of the tick: {error.message}",
+                hint=f"async def {self.base}(tick: datetime)",
+            ) from error
+
+        async def start(tick: float) -> Handle[R]:
+            time = datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
+            return await self._start(arguments(tick), {"id": time if name == self.base else f"{name}:{time}"})
+
+        return start
+
+    def continue_as_new(self, *args: P.args, **kwargs: P.kwargs) -> Coro[NoReturn]:
+        """Restart the same run with new arguments and an empty journal. Use it for endless loops.
+
+            return await watch.continue_as_new(day + 1)
+
+        The run forgets its steps, so it can no longer undo them. It can also switch to another version of the
+        workflow: `watch_better.continue_as_new(...)`.
+        """
+        body = body_here(f"{self.name}.continue_as_new(...)")
+        if body.prefix:
+            raise InvalidArgument("continue_as_new belongs in the body itself, not in a branch of a gather")
+        given = self._bind(args, kwargs)
+        call = ContinueCall(
+            body=body,
+            position=body.number("continue_as_new"),
+            workflow=self,
+            arguments=self._encode(given),
+        )
+        return ask(call)
+
+    def runs(self) -> Runs:
+        """Return the runs that the calling code can reach."""
+        runs: Runs | None = current().bindings.get(Runs)
+        if runs is None or runs.workflows.get(self.name) is not self:
+            raise NotRunning(
+                f"the workflow {self.name!r} is not declared by the app that runs here",
+                hint="declare it with @app.workflow before the node starts, and use the same app",
+            )
+        return runs
+
+    def call(self, arguments: bytes) -> Coro[R]:
+        """Return the coroutine of the body; raise `InvalidArgument` if this version has other parameters."""
+        given = self.arguments.decode(arguments)
+        return self._function(**{name: getattr(given, name) for name in self._signature.parameters})  # type: ignore[call-arg]
+
+    def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
+        """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""
+        if not set(patches) <= set(self.patches):
+            raise InvalidArgument(
+                f"it began with the patches {', '.join(patches)}, and not all are known here"
+            )
+        self.arguments.decode(arguments)
+        find = self._find_unknown
+        if find is not None and (found := find(msgspec.msgpack.decode(arguments))):
+            raise InvalidArgument(f"its arguments have a field {found[1]!r}, which is not known here")
+
+    @functools.cached_property
+    def _find_unknown(self) -> Find | None:
+        return field_finder(self.arguments.info)  # Not before a run: a model may name types that come later.
+
+    def encode_result(self, value: R) -> bytes:
+        """Encode the result of a run; raise `Stuck` if it does not have the declared type."""
+        try:
+            encoded = self.result.encode(value)
+            self.result.decode(encoded)
+        except (*UNENCODABLE, InvalidArgument) as error:
+            raise Stuck(f"the result of the run cannot be stored: {error}") from error
+        return encoded
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        if not kwargs and len(args) == self._positional == len(self._defaults):  # The usual case is cheap.
+            return dict(zip(self._defaults, args, strict=True))
+        try:
+            return self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            raise InvalidArgument(f"the workflow {self.name}: {error}") from None
+
+    def _encode(self, given: dict[str, Any]) -> bytes:
+        try:
+            encoded = self.arguments.encode(self.arguments.type(**given))
+        except UNENCODABLE as error:
+            raise InvalidArgument(
+                f"an argument of the workflow {self.name} cannot be stored: {error}"
+            ) from error
+        try:
+            self.arguments.decode(encoded)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"the workflow {self.name}: {error.__cause__}") from error
+        return encoded
+
+    def _codec_of_arguments(self) -> Codec[Any]:
+        """Return how arguments are stored: by their names."""
+        checked_function("a workflow", self._function, allows=True)
+        hints, fields = get_type_hints(self._function, include_extras=True), []
+        for name, parameter in self._signature.parameters.items():
+            plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
+            if not plain or name in OPTIONS or name not in hints:
+                raise InvalidConfiguration(
+                    f"the parameter {name!r} of the workflow {self.name} needs a type, "
+                    "and cannot be *args or **kwargs",
+                    hint=f"it cannot be called {', '.join(sorted(OPTIONS))} either",
+                )
+            default = () if parameter.default is parameter.empty else (parameter.default,)
+            fields.append((name, hints[name], *default))
+        struct = msgspec.defstruct(f"{self.name}_arguments", fields, kw_only=True, forbid_unknown_fields=True)
+        try:
+            return codec_for(struct)
+        except InvalidConfiguration as error:
+            raise InvalidConfiguration(f"the workflow {self.name}: {error}") from error
+
+
+async def _acting(change: Coro[A]) -> A:
+    """Await a change of a run, and note that the calling code has had an effect, so nobody retries it."""
+    try:
+        result = await change
+    except BaseException as error:
+        note_failure(error)
+        raise
+    current().acted = True
+    return result
