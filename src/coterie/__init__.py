@@ -47,7 +47,7 @@ from .node.app import App
 from .ports import SqlConnection
 from .ports.codec import EncryptionKeys
 from .ports.context import Principal
-from .state.coordination import JobPolicy, Lease, Tick
+from .state.coordination import Lease
 from .state.crdt import (
     AddWinsSet,
     Counter,
@@ -67,6 +67,7 @@ from .state.strong.counters import StrongCounter
 from .state.strong.indexes import Index
 from .version import __version__ as __version__
 from .work.actors import Actor, reentrant
+from .work.schedules import JobPolicy, Tick
 from .work.workflows import (
     Handle,
     Query,

@@ -1,4 +1,4 @@
-"""Writes the TypeScript types of `coterie.gateway.admin`, against which `make check` checks the console's scripts."""
+"""Writes the TypeScript types of the admin API, against which `make check` checks the console's scripts."""
 
 from __future__ import annotations
 

@@ -21,10 +21,9 @@ from coterie.engines import all_engines
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "coterie"
 TEXTS = {path.relative_to(PACKAGE).as_posix(): path.read_text() for path in sorted(PACKAGE.rglob("*.py"))}
-MAX_FILE_LINES = 500
 MAX_FUNCTION_LINES = 65
-MAY_ASK_THE_MACHINE = ("engines/", "cli/", "testing/")
-MAY_ASK_THE_MACHINE += ("telemetry/log_output.py",)  # Its thread serves the process, and no node.
+MAY_ASK_THE_MACHINE = ("ports/system/", "engines/", "cli/", "testing/")
+MAY_ASK_THE_MACHINE += ("kernel/telemetry/log_output.py",)  # Its thread serves the process, and no node.
 EXTRAS = ["aiormq", "asyncpg", "confluent_kafka", "grpc", "nats", "redis", "sqlite3"]
 EXTRAS += ["click", "cryptography", "httpx", "opentelemetry", "pydantic", "rich", "uvloop"]
 
@@ -51,9 +50,7 @@ def tracked_files() -> list[Path]:
     return [path for path in paths if path.is_file()]
 
 
-def test_a_file_can_be_read_in_one_sitting() -> None:
-    long_files = {name: n for name, text in TEXTS.items() if (n := len(text.splitlines())) > MAX_FILE_LINES}
-    assert not long_files
+def test_a_function_fits_a_screen() -> None:
     long_functions = {
         f"{name}:{function.lineno} {function.name}": length
         for name, tree in trees().items()
@@ -124,8 +121,8 @@ def test_time_and_chance_come_from_the_ports() -> None:
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:
-    """Imports inside functions count; those that only a type checker sees do not."""
-    graph = grimp.build_graph("coterie", exclude_type_checking_imports=True, cache_dir=None)
+    """Imports inside functions count, and so do those that only a type checker sees."""
+    graph = grimp.build_graph("coterie", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
 

@@ -11,7 +11,7 @@ import msgspec
 
 from ..gateway.admin.jobs import JobSummary, TickSummary, find_job, jobs, pause_job, resume_job, run_job
 from ..kernel import Runtime
-from ..state.coordination import RunStatus
+from ..work.schedules import RunStatus
 from .options import (
     Command,
     ListGroup,

@@ -11,6 +11,7 @@ from ..kernel import NodeConfig
 from ..state.coordination.declarations import CoordinationDeclarations
 from ..state.declarations import StateDeclarations
 from ..work.actors.declarations import ActorDeclarations
+from ..work.schedules.declarations import ScheduleDeclarations
 from ..work.workflows.declarations import WorkflowDeclarations
 from .connection import Connection, connect
 from .mount import MountedNode, asgi
@@ -24,6 +25,7 @@ class App(
     ServiceDeclarations,
     StateDeclarations,
     CoordinationDeclarations,
+    ScheduleDeclarations,
     LimitDeclarations,
     WorkflowDeclarations,
     TopicDeclarations,

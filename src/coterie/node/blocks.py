@@ -23,6 +23,7 @@ from ..state.coordination import CoordinationBlock
 from ..state.merged.block import ReplicationBlock
 from ..state.strong import StateBlock
 from ..work.actors.block import ActorBlock
+from ..work.schedules import ScheduleBlock
 from ..work.workflows import WorkflowBlock
 from .tls import TlsBlock
 from .tracing import TracingBlock
@@ -43,7 +44,7 @@ def blocks_of(app: Declarations | None) -> Iterator[type[Block]]:
     yield from (MembershipBlock, DetectionBlock)
     if uses("replication"):
         yield ReplicationBlock
-    yield from (StateBlock, LimitBlock, CoordinationBlock, ServiceBlock)
+    yield from (StateBlock, LimitBlock, CoordinationBlock, ScheduleBlock, ServiceBlock)
     if uses("workflows"):
         yield WorkflowBlock
     if uses("topics"):

@@ -103,7 +103,7 @@ class Call(msgspec.Struct, eq=False):
     execution: Any = None
     """The `coterie.kernel.Execution` that the running code belongs to, if its effects are to happen once."""
     span: Any = None
-    """The `coterie.kernel.telemetry.tracing.Span` that the running code belongs to; None if it is not traced."""
+    """The `Span` that the running code belongs to; None if it is not traced."""
     session: Any = None
     """The causal `coterie.Session` that the running code belongs to; None in apps without causal maps."""
 

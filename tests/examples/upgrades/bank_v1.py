@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, replace
 
 from coterie import App, CoterieError, Transaction, idempotency_key, idempotent
-from coterie.state.coordination import JobPolicy
+from coterie.work.schedules import JobPolicy
 
 app = App("bank")
 

@@ -17,10 +17,10 @@ from coterie.engines.memory.store import MemoryStore
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.coordination import Coordination, Cron, Job, JobPolicy, JobRunner, Tick
+from coterie.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
+from coterie.work.schedules import Cron, Job, JobPolicy, JobRunner, Tick, schedule
 from coterie.work.schedules import machine as schedule_machine
-from coterie.work.schedules import schedule
 
 DAY_S = 86400.0
 

@@ -20,7 +20,7 @@ from coterie.errors import InvalidArgument
 from coterie.events import Json
 from coterie.node.compatibility import compare
 from coterie.ports.codec import codec_for
-from coterie.state.coordination import JobPolicy
+from coterie.work.schedules import JobPolicy
 
 
 def app_of(tp: Any = int, name: str = "shop") -> App:

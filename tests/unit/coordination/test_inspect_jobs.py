@@ -10,8 +10,9 @@ from coordination_place import Place, on, until
 from coterie import App
 from coterie.ports.context import current
 from coterie.ports.store import Commit, Put
-from coterie.state.coordination import Coordination, JobPolicy, Run, RunStatus
+from coterie.state.coordination import Coordination
 from coterie.testing import Cluster
+from coterie.work.schedules import JobPolicy, Run, RunStatus
 from coterie.work.schedules.inspection import JobState, job_states
 from coterie.work.schedules.machine import Record
 

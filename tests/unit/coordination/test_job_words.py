@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from coterie.state.coordination import Cron, Every
+from coterie.work.schedules import Cron, Every
 from coterie.work.schedules.words import in_words
 
 

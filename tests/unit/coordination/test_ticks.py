@@ -15,19 +15,10 @@ from coordination_place import LEASE_S, Place, on, until
 from coterie import App
 from coterie.errors import Fenced, InvalidConfiguration, Unavailable
 from coterie.ports.store import Batch, Change, Commit
-from coterie.state.coordination import (
-    Coordination,
-    Every,
-    Job,
-    JobPolicy,
-    JobRunner,
-    Lock,
-    Run,
-    RunStatus,
-    Tick,
-)
+from coterie.state.coordination import Coordination, Lock
 from coterie.state.coordination.session import Session
 from coterie.testing import Cluster
+from coterie.work.schedules import Every, Job, JobPolicy, JobRunner, Run, RunStatus, Tick
 from coterie.work.schedules.machine import Decided, Record, ScheduleView, Wait, decide, finished
 
 TENS = Every(10)

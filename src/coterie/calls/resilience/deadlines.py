@@ -1,7 +1,7 @@
 """Deadlines: how much time the running call has left, and how a program limits it further.
 
 A deadline is an absolute time of the event loop's clock. It belongs to the running call
-(`coterie.ports.context.Call`), and all calls made within that one inherit it. It crosses the wire as remaining
+(`ports.context.Call`), and all calls made within that one inherit it. It crosses the wire as remaining
 time, so the clocks of different machines are never compared.
 """
 

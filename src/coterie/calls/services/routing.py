@@ -1,7 +1,7 @@
 """Which endpoint gets the next call, and what its end says about the endpoint. No I/O: time and chance are
 inputs.
 
-A `Router` joins the decisions of `coterie.calls.resilience`. It leaves out endpoints that are suspected to be dead,
+A `Router` joins the decisions of `resilience`. It leaves out endpoints that are suspected to be dead,
 and those whose breaker is open (`Ejection`). Of the others it chooses the one that is expected to answer
 first (a `Balancer` over `Loads`).
 """

@@ -6,7 +6,8 @@ import msgspec
 
 from ...errors import NotFound, most_similar
 from ...kernel import Runtime
-from ...state.coordination import Coordination, Job, Run, RunStatus
+from ...state.coordination import Coordination
+from ...work.schedules import Job, Run, RunStatus
 from ...work.schedules.cron import Cron, Every
 from ...work.schedules.inspection import JobState, job_states
 from ...work.schedules.machine import JobPolicy

@@ -1,12 +1,9 @@
-"""Coordination: work that several nodes must not do at the same time, or only once, by means of the Store.
+"""Coordination: work that several nodes must not do at the same time, by means of the Store.
 
 A lock of a distributed system is a lease: a holder that is paused for too long loses it without noticing. So
 every lease has a token that only rises, and a write that names the lease is refused once the lease is over.
 """
 
-from ...work.schedules.cron import Cron, Every
-from ...work.schedules.machine import JobPolicy, Run, RunStatus
-from ...work.schedules.schedule import Job, JobRunner, Tick
 from .barrier import Barrier
 from .block import CoordinationBlock
 from .coordination import Coordination
@@ -23,23 +20,15 @@ __all__ = [
     "Coordination",
     "CoordinationBlock",
     "CoordinationDeclarations",
-    "Cron",
     "Election",
-    "Every",
-    "Job",
-    "JobPolicy",
-    "JobRunner",
     "Leader",
     "LeaderFunction",
     "Lease",
     "Lock",
     "ReadWriteLock",
-    "Run",
-    "RunStatus",
     "Semaphore",
     "Sequence",
     "Settings",
     "SettingsFeed",
     "SettingsVersion",
-    "Tick",
 ]

@@ -1,4 +1,4 @@
-"""How a node runs what leaders and schedules do, and follows configurations."""
+"""How a node runs what leaders do, and follows configurations."""
 
 from __future__ import annotations
 
@@ -8,15 +8,12 @@ from functools import partial
 from ...kernel import (
     Block,
     Declarations,
-    NodeConfig,
     Requirement,
     Runtime,
 )
 from ...kernel.telemetry import Family, counter
 from ...ports.background import Background
-from ...ports.store import Entry
-from ...work.schedules.schedule import Job, JobRunner
-from .coordination import JOURNAL_S, NEEDS, Coordination
+from .coordination import NEEDS, Coordination
 from .leaders import LeaderFunction
 from .settings import Settings
 
@@ -39,7 +36,7 @@ def coordination_of(runtime: Runtime) -> Coordination:
 
 
 class CoordinationBlock(Block):
-    """Runs the functions of leaders and schedules, and follows configurations."""
+    """Runs the functions of leaders, and follows configurations."""
 
     name = "coordination"
 
@@ -53,12 +50,8 @@ class CoordinationBlock(Block):
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        if any(app.declared(kind) for kind in (LeaderFunction, Job, Settings)):
+        if any(app.declared(kind) for kind in (LeaderFunction, Settings)):
             yield NEEDS
-
-    @classmethod
-    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return JOURNAL_S if entry.key.startswith(f"{app}/journal/") else 0.0
 
     def _versions(self) -> dict[str, int]:
         declared = self.runtime.app.declared(Settings)
@@ -73,8 +66,6 @@ class CoordinationBlock(Block):
     async def run(self) -> None:
         for leader in self.runtime.app.declared(LeaderFunction).values():
             self._functions.run(f"the leader {leader.name!r}", partial(leader.run, self.runtime.operations))
-        for job in self.runtime.app.declared(Job).values():
-            self._functions.run(f"the schedule of {job.name!r}", JobRunner(job, self.coordination).run)
 
     def collect(self) -> Iterable[Family]:
         yield counter(

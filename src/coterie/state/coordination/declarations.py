@@ -1,4 +1,4 @@
-"""How an app declares locks, leaders, schedules and configurations."""
+"""How an app declares locks, leaders and configurations."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from ...kernel.declarations import Declarations, checked_function, checked_name
-from ...work.schedules.cron import Cron, Every, Schedule
-from ...work.schedules.machine import JobPolicy
-from ...work.schedules.schedule import Job
 from .barrier import Barrier
 from .election import Election
 from .leaders import LeaderFunction
@@ -28,7 +25,7 @@ _MOST_LOCKS = 1000
 
 
 class CoordinationDeclarations(Declarations):
-    """The methods of an app for work that nodes must not do at the same time, or only once."""
+    """The methods of an app for work that nodes must not do at the same time."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -39,11 +36,6 @@ class CoordinationDeclarations(Declarations):
     def leaders(self) -> Mapping[str, LeaderFunction]:
         """The functions of leaders, by the name of the election."""
         return self.declared(LeaderFunction)
-
-    @property
-    def jobs(self) -> Mapping[str, Job]:
-        """The scheduled functions, by name."""
-        return self.declared(Job)
 
     @property
     def configs(self) -> Mapping[str, Settings[Any]]:
@@ -101,36 +93,6 @@ class CoordinationDeclarations(Declarations):
             checked_function(f"the leader {name!r}", function, "lease")
             self.declare("leader", LeaderFunction(name, function))
             return function
-
-        return declare
-
-    def every(
-        self, seconds: float, *, name: str | None = None, policy: JobPolicy | None = None
-    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
-        """Run an `async def f()` or `f(tick)` every `seconds`, once in the whole cluster.
-
-        The ticks are the multiples of `seconds` since 1970, so that all nodes mean the same moments.
-        `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
-        node dies; by default `JobPolicy()`.
-        """
-        return self._scheduled(Every(seconds), name, policy or JobPolicy(grace_s=min(60.0, seconds)))
-
-    def cron(
-        self, expression: str, *, tz: str = "UTC", name: str | None = None, policy: JobPolicy | None = None
-    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
-        """Run an `async def f()` or `f(tick)` at the times of a cron expression in the time zone `tz`.
-
-        Otherwise as `every`. `coterie.work.schedules.cron` has the syntax, and what happens when clocks change.
-        """
-        return self._scheduled(Cron(expression, tz), name, policy or JobPolicy())
-
-    def _scheduled(
-        self, schedule: Schedule, name: str | None, policy: JobPolicy
-    ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
-        def declare(function: Callable[..., Awaitable[object]]) -> Job:
-            checked_function("what runs on a schedule", function)
-            job = Job(name or str(getattr(function, "__name__", "")), function, schedule, policy)
-            return self.declare("scheduled function", job)
 
         return declare
 

@@ -1,6 +1,6 @@
 """`@app.every` and `@app.cron`: functions that run once for each tick in the whole cluster.
 
-`schedule_machine.decide` says what happens to a tick; this module reads and writes the record of a schedule,
+`machine.decide` says what happens to a tick; this module reads and writes the record of a schedule,
 and runs the function.
 """
 

@@ -6,7 +6,8 @@ import asyncio
 import random
 
 from coterie import App
-from coterie.state.coordination import JobPolicy, Lease, Tick
+from coterie.state.coordination import Lease
+from coterie.work.schedules import JobPolicy, Tick
 
 locked = App("locked")
 _counts = locked.map("counts", int)

@@ -10,8 +10,8 @@ from ....engines.memory.watches import MemoryWatch
 from ....kernel import Kind, Observer, Operation
 from ....kernel.names import unquoted
 from ....ports.store import Batch
-from ....state.coordination import RunStatus
 from ....state.coordination.lock_machine import Mode
+from ....work.schedules import RunStatus
 from ....work.schedules.machine import read_record
 from .evidence import Acquired, Noted, Passed, Ran, Rated, Reserved, Scanned
 from .notebook import Notebook
