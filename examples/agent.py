@@ -25,7 +25,7 @@ app = App("agent")
 SLOW_S = 1.5
 """How long each call takes."""
 ASPECTS = ("its history", "its makers", "its critics", "its rivals", "its price", "its future")
-MOST_NOTES = 50
+MAX_NOTES = 50
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ async def agent(question: str, notes: Sequence[str] = ()) -> str:
     for _ in range(2):
         progress.set(Progress(f"It thinks about {len(notes)} notes."))
         thought = await step(think, question, notes, timeout_s=30)
-        if thought.answer or len(notes) >= MOST_NOTES:
+        if thought.answer or len(notes) >= MAX_NOTES:
             return thought.answer or "That is too much to look up."
         what = " and ".join(thought.searches)
         if not notes:

@@ -15,7 +15,7 @@ from typing import Any
 
 __all__ = ["Child", "Restarts", "Supervisor", "node_arguments"]
 
-_LONGEST_LINE = 64 * 1024
+_MAX_LINE = 64 * 1024
 _WRONG = 2
 """The exit code of a node whose configuration or program is wrong."""
 
@@ -213,11 +213,11 @@ class Supervisor:
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
     """Iterate over the lines of `stream`; one that is too long comes in pieces."""
     rest = b""
-    while chunk := await stream.read(_LONGEST_LINE):
+    while chunk := await stream.read(_MAX_LINE):
         *lines, rest = (rest + chunk).split(b"\n")
         for line in lines:
             yield line.rstrip(b"\r")
-        if len(rest) >= _LONGEST_LINE:
+        if len(rest) >= _MAX_LINE:
             yield rest
             rest = b""
     if rest:

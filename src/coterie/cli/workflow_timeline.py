@@ -12,12 +12,12 @@ from .output import moment, prints_unicode, span, visible
 
 __all__ = ["lines"]
 
-_MOST_LINES = 100
+_MAX_LINES = 100
 """How many steps a person reads."""
-_SHORTEST_BAR, _LONGEST_BAR = 12, 40
+_MIN_BAR, _MAX_BAR = 12, 40
 _OTHERS = 33
 """How many columns a line has beside the name, the time and the bar."""
-_SHORTEST_S = 0.0005
+_MIN_S = 0.0005
 """What took less has no length. A transaction has none either: its record is a part of it."""
 _LOOKS = {
     "done": ("█", "#", "green"),
@@ -33,9 +33,9 @@ _LOOKS = {
 
 def lines(steps: Sequence[Step], width: int) -> Iterator[str]:
     """Yield the timeline as lines for a terminal with `width` columns. Names are never cut off."""
-    if len(steps) > _MOST_LINES:
-        yield f"(the last {_MOST_LINES} of {len(steps)} steps; --json prints all)"
-        steps = steps[-_MOST_LINES:]
+    if len(steps) > _MAX_LINES:
+        yield f"(the last {_MAX_LINES} of {len(steps)} steps; --json prints all)"
+        steps = steps[-_MAX_LINES:]
     timed = [(step.began, step.began + (step.took_s or 0.0)) for step in steps if step.began is not None]
     first = min((began for began, _ in timed), default=0.0)
     last = max((end for _, end in timed), default=0.0)
@@ -43,13 +43,13 @@ def lines(steps: Sequence[Step], width: int) -> Iterator[str]:
     names = [f"{step.number:{numbers}}  {visible(step.step)}" for step in steps]
     longest = max(map(len, names))
     times = len("00:00:00") if moment(first)[:10] == moment(last)[:10] else len(moment(first))
-    bar = min(_LONGEST_BAR, max(_SHORTEST_BAR, width - longest - times - _OTHERS))
+    bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - times - _OTHERS))
     title = f"{'step':{longest}}  {'began':{times}}  {'took':>7}  {span(last - first)} in all"
     yield click.style(title, dim=True)
     for name, step in zip(names, steps, strict=True):
         colour = _LOOKS[step.state][2]
         began = "" if step.began is None else moment(step.began)[-times:]
-        took = span(step.took_s) if step.took_s and step.took_s >= _SHORTEST_S else ""
+        took = span(step.took_s) if step.took_s and step.took_s >= _MIN_S else ""
         told = [] if step.state == "done" else [step.state]
         if step.attempts > 1:
             told.append(f"{step.attempts} tries")

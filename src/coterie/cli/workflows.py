@@ -48,7 +48,7 @@ _COLOURS = {
     Status.FAILED: "red",
     Status.CANCELLED: "red",
 }
-_MOST_SHOWN = 400
+_MAX_SHOWN = 400
 """How many characters of a value a person reads."""
 
 
@@ -173,8 +173,8 @@ def show(target: str, run: str, json_: bool, **options: Any) -> None:
     told = _told(found) | {name: json_line(value) for name, value in values.items() if value}
     for name, value in told.items():
         shown = visible(value)
-        cut = "…" if len(shown) > _MOST_SHOWN else ""
-        echo(click.style(f"{name:12}", dim=True) + shown[:_MOST_SHOWN] + cut)
+        cut = "…" if len(shown) > _MAX_SHOWN else ""
+        echo(click.style(f"{name:12}", dim=True) + shown[:_MAX_SHOWN] + cut)
     if found.steps:
         echo("")
         for line in lines(found.steps, shutil.get_terminal_size().columns):

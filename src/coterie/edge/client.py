@@ -42,7 +42,7 @@ _log = logging.getLogger("coterie.edge")
 _START_S = 2.0
 _GATHER_S = 0.02
 """Changes within this time share a message."""
-_LONGEST_PAUSE_S = 30.0
+_MAX_PAUSE_S = 30.0
 """Pauses grow to this over about ten minutes, so that a short outage ends quickly."""
 _RETRY_REFUSED_S = 300.0
 PATIENCE_S = 60.0
@@ -79,7 +79,7 @@ class Edge:
         }
         """The prefixes that it subscribes to, by the name of the map."""
         self._runtime, self._disk = runtime, disk
-        self._background = Background(runtime.ports.entropy.random, longest_pause_s=_LONGEST_PAUSE_S)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=_MAX_PAUSE_S)
         self._task: asyncio.Task[None] | None = None
         self._connection: Connection | None = None
         self._centre = self._problem = ""
@@ -194,7 +194,7 @@ class Edge:
             except Exception as error:  # noqa: BLE001 - after a senseless answer, try the next URL too
                 index, self._failures = index + 1, self._failures + 1
                 self._report(str(error) if isinstance(error, CoterieError) else repr(error))
-                longest_s = max(min(self._failures / 2, _LONGEST_PAUSE_S), config.sync_every_s)
+                longest_s = max(min(self._failures / 2, _MAX_PAUSE_S), config.sync_every_s)
                 pause_s = backoff_s(self._failures // len(urls), first_s=0.1, longest_s=longest_s)
                 pause_s *= 0.5 + 0.5 * entropy.random()  # Edges that lose a node together return one by one.
             await wait_at_most(self._wanted, pause_s)

@@ -22,7 +22,7 @@ SHARE = 0.1
 """The part of a node's time that one principal gets on average."""
 BURST_S = 3.0
 """How much work a rested principal gets without a pause."""
-_LONGEST_PAUSE_S = 40.0
+_MAX_PAUSE_S = 40.0
 """Less than an edge waits for an answer."""
 _OVERHEAD_BYTES = 120
 """About how much memory an entry takes besides its key, its path and its content."""
@@ -86,7 +86,7 @@ class Throttle:
         """Count time that the node has worked for this principal."""
         now = self._monotonic()
         self._rested_at = min(
-            max(self._rested_at, now) + work_s / SHARE, now + BURST_S / SHARE + _LONGEST_PAUSE_S
+            max(self._rested_at, now) + work_s / SHARE, now + BURST_S / SHARE + _MAX_PAUSE_S
         )
 
     @coroutine

@@ -24,7 +24,7 @@ E_co = TypeVar("E_co", covariant=True)
 Gives: TypeAlias = Literal["value", "event", "batch", "events"]
 """What a handler gets: a value, an `Event`, a list of values, or `Event`s in the order of their partition."""
 
-_MOST_AT_ONCE = 1000
+_MAX_AT_ONCE = 1000
 _RETRY = Retry(attempts=5, base_s=0.1, longest_s=30.0)
 
 
@@ -81,13 +81,13 @@ class Subscription(Generic[E]):
         self.group: str = checked_name("a group", group)
         self.name: str = f"{group}/{topic.name}"
         """The group and the topic: what plans and cursors call it."""
-        if type(concurrency) is not int or not 1 <= concurrency <= _MOST_AT_ONCE:
+        if type(concurrency) is not int or not 1 <= concurrency <= _MAX_AT_ONCE:
             raise InvalidConfiguration(
-                f"a node handles 1 to {_MOST_AT_ONCE} events of a partition at once, not {concurrency!r}"
+                f"a node handles 1 to {_MAX_AT_ONCE} events of a partition at once, not {concurrency!r}"
             )
-        if type(most) is not int or not 1 <= most <= _MOST_AT_ONCE or not 0 <= within_s <= 60:
+        if type(most) is not int or not 1 <= most <= _MAX_AT_ONCE or not 0 <= within_s <= 60:
             raise InvalidConfiguration(
-                f"a handler gets 1 to {_MOST_AT_ONCE} events within up to 60 s: not {most!r}, {within_s!r}"
+                f"a handler gets 1 to {_MAX_AT_ONCE} events within up to 60 s: not {most!r}, {within_s!r}"
             )
         if not (timeout_s > 0 and 0 <= handover_s < float("inf")):
             raise InvalidConfiguration(

@@ -42,9 +42,9 @@ __all__ = ["Topic", "check_plain_functions"]
 E = TypeVar("E")
 
 
-_MOST_BYTES = 900_000
-_MOST_HEADER_BYTES = 32_000
-_MOST_PARTITIONS = 1024
+_MAX_BYTES = 900_000
+_MAX_HEADER_BYTES = 32_000
+_MAX_PARTITIONS = 1024
 _DEAD = "-dead"
 
 
@@ -66,9 +66,9 @@ class Topic(Generic[E]):
         per_tenant: bool = False,
     ) -> None:
         self.name: str = checked_name("a topic", name)
-        if type(partitions) is not int or not 1 <= partitions <= _MOST_PARTITIONS:
+        if type(partitions) is not int or not 1 <= partitions <= _MAX_PARTITIONS:
             raise InvalidConfiguration(
-                f"the topic {name!r} must have 1 to {_MOST_PARTITIONS} partitions, not {partitions!r}"
+                f"the topic {name!r} must have 1 to {_MAX_PARTITIONS} partitions, not {partitions!r}"
             )
         if not issubclass(type(retention_s), int | float) or not 1 <= retention_s < float("inf"):
             raise InvalidConfiguration(
@@ -223,9 +223,9 @@ class Topic(Generic[E]):
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
-        if len(value) > _MOST_BYTES:
+        if len(value) > _MAX_BYTES:
             raise InvalidArgument(
-                f"an event of the topic {self.name!r} has {len(value)} bytes; the limit is {_MOST_BYTES}",
+                f"an event of the topic {self.name!r} has {len(value)} bytes; the limit is {_MAX_BYTES}",
                 hint="put what is large elsewhere, and publish where it is",
             )
         if key is None:
@@ -239,7 +239,7 @@ class Topic(Generic[E]):
         if self.per_tenant:
             key = tenant_prefix(self) + key
         if not key.isprintable():  # Here, or the Log would refuse all events of the same append.
-            validate_key(key, _MOST_BYTES)
+            validate_key(key, _MAX_BYTES)
         if self.encrypt is not None:
             random = self.binding().entropy.secret
             value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
@@ -363,7 +363,7 @@ def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str
         if type(name) is not str or not isinstance(value, str | bytes):
             raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
         pairs.append((escaped(name), as_text(value) if isinstance(value, bytes) else value))
-    if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MOST_HEADER_BYTES:
-        raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MOST_HEADER_BYTES}")
+    if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MAX_HEADER_BYTES:
+        raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")
     names = {name for name, _ in pairs}
     return (*(each for each in own.items() if each[0] not in names), *pairs)

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 __all__ = ["Gateway", "create_asgi"]
 
 logger: logging.Logger = logging.getLogger("coterie.gateway")
-_LONGEST_POLL_S = 60.0
+_MAX_POLL_S = 60.0
 
 
 def create_asgi(
@@ -126,7 +126,7 @@ class Gateway:
     @property
     def polled(self) -> bool:
         """Whether something keeps asking `/readyz`, unlike a script that only waits for the start."""
-        return self._monotonic() - self._polls[0] < 2 * _LONGEST_POLL_S
+        return self._monotonic() - self._polls[0] < 2 * _MAX_POLL_S
 
     def cancel_all(self) -> None:
         """Cancel the requests that are being answered; their clients get a 503."""

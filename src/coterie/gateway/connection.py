@@ -33,7 +33,7 @@ _log = logging.getLogger("coterie.gateway")
 _READ_BYTES = 16 * 1024
 """How much is read at once. asyncio would read 256 KiB; if they came in tiny chunks, h11 would hold up the
 event loop for half a second."""
-_MOST_BUFFERED = 64 * 1024
+_MAX_BUFFERED = 64 * 1024
 """How many bytes wait for the app before the client has to."""
 _ABORT_BEYOND = 2
 """Beyond this multiple of the limit, a connection is closed without an answer."""
@@ -153,7 +153,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             if ours is theirs is h11.DONE:
                 http.start_next_cycle()
             elif theirs is not h11.IDLE:
-                if len(waiting) > _MOST_BUFFERED:
+                if len(waiting) > _MAX_BUFFERED:
                     self.transport.pause_reading()
                 return None
             if not waiting:
@@ -316,7 +316,7 @@ class _Request:
             return  # After the response nobody wants the rest.
         if isinstance(event, h11.Data):
             self._body += event.data
-            if len(self._body) > _MOST_BUFFERED:
+            if len(self._body) > _MAX_BUFFERED:
                 self._connection.transport.pause_reading()
         else:
             self._more = False

@@ -9,7 +9,7 @@ from ..ports.store import Store
 __all__ = ["Retention"]
 
 _SHARES = 24
-_MOST_USES = 10_000
+_MAX_USES = 10_000
 """An engine deletes all entries of a lease at once. Millions of them would stall it."""
 
 
@@ -31,7 +31,7 @@ class Retention:
 
     async def lease(self) -> int:
         """Return the lease for an entry that is written now."""
-        while self._time() >= self._until or self._uses >= _MOST_USES:
+        while self._time() >= self._until or self._uses >= _MAX_USES:
             stale = self._lease
             async with self._granting:
                 if self._lease == stale:

@@ -17,11 +17,11 @@ from pathlib import Path
 from coterie.testing.simulation import Request, Result, Shrunk, Target, Verdict, explore_pinned, shrink
 from coterie.testing.simulation.universes.fork_server import ForkServer
 
-__all__ = ["CLASSICS", "MOST_UNIVERSES", "PAGE", "Classic", "Found", "hunt", "row", "target", "universes"]
+__all__ = ["CLASSICS", "MAX_UNIVERSES", "PAGE", "Classic", "Found", "hunt", "row", "target", "universes"]
 
 FOLDER = Path(__file__).parent
 PAGE = FOLDER.parents[2] / "docs" / "bugs.md"
-MOST_UNIVERSES = 500
+MAX_UNIVERSES = 500
 """Within how many universes a bug is to be found."""
 
 
@@ -71,7 +71,7 @@ def universes(name: str, program: str, count: int, *, jobs: int) -> Generator[Re
 def hunt(name: str) -> Found:
     """Find the bug of a classic and make it small; raise `LookupError` if no universe shows it."""
     ran: list[Result] = []
-    with closing(universes(name, "broken", MOST_UNIVERSES, jobs=1)) as results:
+    with closing(universes(name, "broken", MAX_UNIVERSES, jobs=1)) as results:
         for result in results:
             ran.append(result)
             if result.verdict is not Verdict.OK:

@@ -12,10 +12,10 @@ import pytest
 
 from coterie.testing.simulation import Request, Verdict, run_pinned
 
-from .catalogue import CLASSICS, MOST_UNIVERSES, PAGE, hunt, row, target, universes
+from .catalogue import CLASSICS, MAX_UNIVERSES, PAGE, hunt, row, target, universes
 
 UNIVERSES = int(os.environ.get("COTERIE_UNIVERSES", "100"))
-MOST_FAULTS = 3
+MAX_FAULTS = 3
 NAMES = [classic.name for classic in CLASSICS]
 
 
@@ -25,10 +25,10 @@ def test_the_bug_is_found_and_made_small(name: str) -> None:
     found = hunt(name)
     smallest = found.shrunk.result
     print(
-        f"{name}: seed {found.first.seed}, {found.universes} universes of at most {MOST_UNIVERSES},"
+        f"{name}: seed {found.first.seed}, {found.universes} universes of at most {MAX_UNIVERSES},"
         f" {len(found.first.fired)} faults shrunk to {found.shrunk.faults}: {smallest.message}"
     )
-    assert found.shrunk.faults <= MOST_FAULTS
+    assert found.shrunk.faults <= MAX_FAULTS
     assert smallest.promise == found.first.promise
     request = Request(seed=smallest.seed, edits=smallest.edits)
     again = run_pinned(target(name, "broken"), request)

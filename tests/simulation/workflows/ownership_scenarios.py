@@ -222,7 +222,7 @@ async def a_waiting_branch_does_not_hide_a_bug_in_another(world: World, program:
 
 @on_nodes(1)
 async def parents_that_fill_a_node_make_room_for_their_children(world: World, program: Program) -> None:
-    runner._MOST_RUNS = 5
+    runner._MAX_RUNS = 5
     await asyncio.gather(*(program.run("parent") for _ in range(12)))
     assert program.effects == ["mail"] * 12, program.effects
 

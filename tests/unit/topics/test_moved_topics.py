@@ -27,7 +27,7 @@ app = App("shop")
 orders = app.topic("orders", int, key=lambda number: str(number % 7), partitions=2)
 sold = app.map("sold", list[int])
 stuck: set[int] = set()
-LONGEST_S = 60.0
+MAX_S = 60.0
 seen: dict[int, set[tuple[str, datetime]]] = {}
 
 
@@ -75,7 +75,7 @@ async def node(engine: Engine, app: App = app) -> AsyncIterator[Node]:
 async def until_sold(numbers: set[int]) -> None:
     """Wait until the group has handled exactly these orders, each one once and in the order of its key."""
     found: list[int] = []
-    async with asyncio.timeout(LONGEST_S):
+    async with asyncio.timeout(MAX_S):
         while len(found) < len(numbers):
             await asyncio.sleep(0.01)
             found = [order for key in range(7) for order in await sold.get(str(key)) or []]
@@ -121,7 +121,7 @@ async def check_move(old: Engine, new: Engine, last: Engine, path: Path) -> None
     async with node(last):
         await orders.publish_many(range(80, 90))
         await until_sold(set(range(90)))
-        async with asyncio.timeout(LONGEST_S):
+        async with asyncio.timeout(MAX_S):
             while await see.lag():
                 await asyncio.sleep(0.01)
         async for event in orders.read(start=began):
@@ -175,7 +175,7 @@ async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
     running = Node(app, NodeConfig(engine=new, http="off", lease_s=1.0))
     await running.start()
     try:
-        async with asyncio.timeout(LONGEST_S):
+        async with asyncio.timeout(MAX_S):
             while len(await sold.get("0") or []) < len(numbers):
                 await asyncio.sleep(0.01)
         assert await sold.get("0") == list(numbers)
@@ -187,7 +187,7 @@ async def test_offsets_that_are_not_kept_are_caught(
     engines: Callable[[str], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"{__name__}.serve_moved_log", _unchanged)
-    monkeypatch.setattr(f"{__name__}.LONGEST_S", 5.0)
+    monkeypatch.setattr(f"{__name__}.MAX_S", 5.0)
     old, new, last = [await engines("memory") for _ in range(3)]
     with pytest.raises((AssertionError, TimeoutError)):
         await check_move(old, new, last, tmp_path / "data")

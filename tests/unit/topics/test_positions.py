@@ -21,7 +21,7 @@ from coterie.ports.system import SystemClock, SystemEntropy
 app = App("shop")
 orders = app.topic("orders", int, key=lambda number: str(number % 3), partitions=1)
 sold = app.map("sold", list[int])
-LONGEST_S = 60.0
+MAX_S = 60.0
 
 
 @orders.subscribe(group="each")
@@ -55,7 +55,7 @@ async def node(engine: Engine) -> AsyncIterator[Node]:
 
 
 async def until_sold(numbers: Sequence[int]) -> None:
-    async with asyncio.timeout(LONGEST_S):
+    async with asyncio.timeout(MAX_S):
         for group in ("each", "many"):
             while len(await sold.get(group) or []) < len(numbers):
                 await asyncio.sleep(0.01)
@@ -77,7 +77,7 @@ async def check_restored_log(*, saved: bool) -> None:
     async with node(engine) as running:
         groups = running.runtime.block(TopicBlock)._groups
         assert groups is not None
-        async with asyncio.timeout(LONGEST_S):
+        async with asyncio.timeout(MAX_S):
             while sum(bool(getattr(owner.worker, "progress", None)) for owner in groups.owned.values()) < 2:
                 await asyncio.sleep(0.01)
         await orders.publish_many(range(10, 20))
@@ -100,7 +100,7 @@ async def test_a_group_that_trusts_its_position_is_caught(
         return cursor
 
     monkeypatch.setattr("coterie.events.checkpoints.forget_lost", keep)
-    monkeypatch.setattr(f"{__name__}.LONGEST_S", 3.0)
+    monkeypatch.setattr(f"{__name__}.MAX_S", 3.0)
     with pytest.raises((AssertionError, TimeoutError)):
         await check_restored_log(saved=saved)
 

@@ -199,7 +199,7 @@ async def downloads() -> int:
 
 async def test_a_run_ends_although_its_history_is_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("ownership", "payloads"):
-        monkeypatch.setattr(f"coterie.workflows.{module}.MOST_BYTES", 35_000)
+        monkeypatch.setattr(f"coterie.workflows.{module}.MAX_BYTES", 35_000)
     assert await run_workflow(app, downloads, crash_at="") == 40_000
 
 

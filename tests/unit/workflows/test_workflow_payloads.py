@@ -119,7 +119,7 @@ async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it() -> None
 
 
 async def test_a_value_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(payloads, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(payloads, "MAX_BYTES", 100_000)
     async with Cluster(app, nodes=1):
         with pytest.raises(TooLarge, match="the limit is"):
             await large.start("x" * 200_000, 1)

@@ -31,7 +31,7 @@ __all__ = [
     "Weighted",
 ]
 
-_LEAST_S = 0.005
+_MIN_S = 0.005
 """Lower latencies count as this one: a busy event loop or a garbage collection makes as much of a difference.
 Between quick targets, the number of calls under way decides."""
 _COST_VALID_S = 0.05
@@ -111,7 +111,7 @@ class Loads:
         """Return the expected time of a further call: the latency of the target times its calls under way."""
         load = self._loads.get(target.address) or self.of(target.address)
         if now >= load.cost_until:
-            latency_s = max(load.latency.at(now), _LEAST_S)
+            latency_s = max(load.latency.at(now), _MIN_S)
             load.cost_s = latency_s / (target.weight * self.slow_start(target.address, now))
             load.cost_until = now + _COST_VALID_S
         return load.cost_s * (load.pending + 1)

@@ -39,7 +39,7 @@ __all__ = ["RateBinding", "RateLimit", "WhenUnsure"]
 WhenUnsure: TypeAlias = Literal["open", "closed"]
 
 _HOLD_S = 1.0
-_MOST_KEYS = 10_000
+_MAX_KEYS = 10_000
 _MAX_KEY = 512
 _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(float, "a rate limit")
@@ -157,7 +157,7 @@ class RateBinding:
         batch = self._batches.get(key)
         if batch is None:
             batch = self._batches[key] = _Batch()
-            if len(self._batches) > _MOST_KEYS:
+            if len(self._batches) > _MAX_KEYS:
                 self._batches.popitem(last=False)  # Its units are lost, so a few calls more are refused.
         else:
             self._batches.move_to_end(key)

@@ -49,7 +49,7 @@ _set_current = CURRENT.set
 
 _COME_BACK_S = 0.01
 """After this time a caller that was refused may try again: another node may have room at once."""
-_MOST_TARGETS = 10_000
+_MAX_TARGETS = 10_000
 """For how many targets the node remembers how to read a call. Each set of arguments makes another one."""
 _TICK_S = 0.001
 """The resolution of uvloop's timers: a deadline may pass this much early."""
@@ -387,7 +387,7 @@ class Dispatcher:
             hosted.statistics.refused(error.code)
             raise _refusal(error) from None
         known = self._streams if streaming else self._unary
-        if len(known) < _MOST_TARGETS:
+        if len(known) < _MAX_TARGETS:
             known[target] = accepted
         return accepted
 

@@ -59,7 +59,7 @@ _log = logging.getLogger("coterie.services")
 
 MAX_ENDINGS = 1000
 """With this many ended claims that the Store does not know of, no new claims are made."""
-_MOST_DELETED = 64
+_MAX_DELETED = 64
 """How many records of steps are deleted with the end of a call. Others vanish with their lease."""
 _LATE_S = 10.0
 """How long a commit without an answer may still take effect: longer than any engine lets a commit take."""
@@ -381,7 +381,7 @@ class ReplyLedger:
                 await self._store.commit(Commit((), (stored,), check, relaxed=True))
                 return True
             lease = await self._retention.lease()
-            journal = ending.journal[:_MOST_DELETED]
+            journal = ending.journal[:_MAX_DELETED]
             # If the reply is lost with the power of the machine, the steps in the journal make it again.
             relaxed = bool(journal)
             try:

@@ -29,7 +29,7 @@ __all__ = ["MethodPlan", "Plans"]
 
 T = TypeVar("T")
 
-_LONGEST_S = 86400.0
+_MAX_S = 86400.0
 """The timeout of a call under a policy without one: every call has a deadline."""
 
 
@@ -60,8 +60,8 @@ class MethodPlan:
     ) -> None:
         self.method: MethodSpec = method
         self.router: Router = router
-        self.timeout_s: float = timeout_s or policy.timeout_s or _LONGEST_S
-        self.attempt_timeout_s: float = policy.attempt_timeout_s or _LONGEST_S
+        self.timeout_s: float = timeout_s or policy.timeout_s or _MAX_S
+        self.attempt_timeout_s: float = policy.attempt_timeout_s or _MAX_S
         self.retry: Retry | None = policy.retry
         self.idempotent: bool = method.idempotent
         """Whether an attempt with an unknown outcome may be repeated."""
@@ -110,7 +110,7 @@ class Plans:
         listener: Listener | None = None,
         attempts: bool = False,
     ) -> None:
-        if timeout_s is not None and not 0 < timeout_s <= _LONGEST_S:
+        if timeout_s is not None and not 0 < timeout_s <= _MAX_S:
             raise InvalidConfiguration(
                 f"the timeout of calls is above 0 s and at most a day, not {timeout_s} s"
             )

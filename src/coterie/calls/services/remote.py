@@ -38,7 +38,7 @@ __all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "with_defaul
 
 FAIR_S = 0.1
 """If an attempt with a timeout below this is not answered in time, that is no fault of the endpoint."""
-_LOOK_AGAIN_S = 0.25
+_POLL_AGAIN_S = 0.25
 """The longest pause before another search for an endpoint."""
 _FAULTS = frozenset({Unavailable.code, DeadlineExceeded.code, Overloaded.code, RemoteError.code})
 """The codes of failures that are faults of the endpoint. All others are answers."""
@@ -386,7 +386,7 @@ class Remote:
                 why = f"{len(too_old)} run a version of Coterie without permissions" if too_old else ""
                 raise self._no_endpoint(router.endpoints, call.unreachable or why)
             call.tried.clear()  # All were tried: begin again after a pause, or when the directory changes.
-            call.wait_s = min(call.wait_s * 2, _LOOK_AGAIN_S)
+            call.wait_s = min(call.wait_s * 2, _POLL_AGAIN_S)
             await self._wait_changed(min(call.wait_s * (0.5 + self._entropy.random() / 2), call.until - now))
 
     async def several(self, call: Pending, count: int) -> list[Peer]:
@@ -415,7 +415,7 @@ class Remote:
                     hint="start more, or ask fewer",
                     outcome=Outcome.NOT_APPLIED,
                 )
-            await self._wait_changed(min(_LOOK_AGAIN_S, call.until - now))
+            await self._wait_changed(min(_POLL_AGAIN_S, call.until - now))
 
     async def _wait_changed(self, seconds: float) -> None:
         """Return when the directory may have changed, or after `seconds`."""

@@ -29,11 +29,11 @@ from ..resilience.balance import Load
 
 __all__ = ["Peer", "Router"]
 
-_LOOK_S = 0.01
+_POLL_S = 0.01
 """The latency of quick calls that succeed is measured once in this time; the others are only counted."""
 _OUTRUN = 2.0
 """An attempt that was overtaken by a hedge counts as this many times longer than it ran."""
-_LEAST_S, _REFUSED_S = 0.005, 1.0
+_MIN_S, _REFUSED_S = 0.005, 1.0
 """An endpoint that refuses a call counts as twice as slow as before, within these bounds."""
 _PANIC = 0.3
 """If fewer endpoints than this part are unsuspected, all get calls: the fault may be on this side."""
@@ -166,7 +166,7 @@ class Router:
         if peer.breaker is not None:
             self._record(peer, peer.breaker, now, took_s, failed=False)
             quiet = peer.breaker.state is BreakerState.CLOSED
-        peer.quiet_until = now + _LOOK_S if quiet else -math.inf
+        peer.quiet_until = now + _POLL_S if quiet else -math.inf
         peer.peak_s = min(peer.load.latency.seconds, self._slow_s)
 
     def failed(self, peer: Peer, now: float, took_s: float) -> None:
@@ -205,7 +205,7 @@ class Router:
         without this endpoint the others would be overloaded next.
         """
         peer.count(took_s, failed=True)
-        usual_s = max(peer.load.latency.seconds, took_s, _LEAST_S)
+        usual_s = max(peer.load.latency.seconds, took_s, _MIN_S)
         self._loads.measured(peer.load, now, min(_OUTRUN * usual_s, _REFUSED_S), failed=False)
         if peer.breaker is not None:
             peer.breaker.forget(now, took_s=took_s)

@@ -22,7 +22,7 @@ __all__ = ["MAX_BATCH_BYTES", "Appender", "Login", "Place", "Reader", "new_consu
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """The limit of what is appended together, as Kafka counts it."""
 _MAX_SEGMENT_BYTES = 4 * 1024 * 1024
-_LOOK_S = 0.2
+_POLL_S = 0.2
 """How long a thread waits before it checks whether it must stop."""
 _text = methodcaller("decode", "utf-8", "replace")
 
@@ -101,7 +101,7 @@ class Appender:
 
     def _flush(self, until: float) -> None:
         try:
-            while self._producer.flush(_LOOK_S):
+            while self._producer.flush(_POLL_S):
                 if self.stopped or time.monotonic() > until:
                     raise Unavailable(f"Kafka at {self._server} has not acknowledged an append in time")
         except KafkaException as error:  # A fatal error. The pool replaces this producer.
@@ -113,7 +113,7 @@ class Appender:
         Without it, librdkafka would move the records to their partition one by one during the flush.
         """
         if place not in self._known:
-            self._producer.list_topics(place[0], timeout=min(max(timeout_s, _LOOK_S), 3.0))
+            self._producer.list_topics(place[0], timeout=min(max(timeout_s, _POLL_S), 3.0))
             self._known.add(place)
 
     def close(self) -> None:
@@ -142,7 +142,7 @@ class Reader:
         found: list[Stored] = []
         size = 0
         while len(found) < limit and size < _MAX_SEGMENT_BYTES:
-            message = self._consumer.poll(_LOOK_S)
+            message = self._consumer.poll(_POLL_S)
             if message is None:
                 if self.stopped or time.monotonic() > until:
                     raise Unavailable(f"Kafka at {self._server} does not answer", outcome=Outcome.NOT_APPLIED)

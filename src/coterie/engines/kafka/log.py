@@ -48,7 +48,7 @@ _LEASE_S = 0.5
 """
 _LINGER_S = 0.02
 """How long a reader that has caught up waits for records before it asks the broker whether there are none."""
-_LOOK_S = 3.0
+_POLL_S = 3.0
 _PAUSE_S = 0.05
 
 
@@ -155,7 +155,7 @@ class KafkaLog:
         while True:
             place = await self._place(topic, partition)
             offset = max(offset, await self._first(topic, place))
-            if await self._prefetched(place, offset, _LOOK_S):
+            if await self._prefetched(place, offset, _POLL_S):
                 return
             bounds = await self.bounds(topic, partition)
             offset = max(offset, bounds.first)

@@ -25,7 +25,7 @@ from .subjects import lease_subject, subject_of
 __all__ = ["Judge", "Leases"]
 
 _log = logging.getLogger("coterie.nats")
-_LOOK_S = 2.0
+_POLL_S = 2.0
 """How often leases are looked at, at least. A lease that is shorter than five times that has more looks."""
 _GAP_S = 1.0
 """If a look comes later than it should by so much, all leases have their full time again."""
@@ -54,7 +54,7 @@ class Judge:
             renewals, since_s = known.get(id_, (-1, now_s))
             self._seen[id_] = lease.renewals, since_s if renewals == lease.renewals else now_s
         shortest_s = min((lease.ttl_ms / 1000 for lease in leases.values()), default=math.inf)
-        self.pause_s = min(_LOOK_S, shortest_s / 5)
+        self.pause_s = min(_POLL_S, shortest_s / 5)
         return [
             id_
             for id_, lease in leases.items()

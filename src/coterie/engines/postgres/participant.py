@@ -18,7 +18,7 @@ from .connection import Connection, connect_errors, connect_options
 
 __all__ = ["PostgresParticipant"]
 
-_MOST_CONNECTIONS = 10
+_MAX_CONNECTIONS = 10
 """How many transactions of a node have a connection at once. Others wait for as long as for an answer."""
 _AGAIN = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError, asyncpg.LockNotAvailableError)
 """The transaction lost a race, or waited too long for a lock."""
@@ -116,23 +116,23 @@ class PostgresParticipant:
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
         used = 0 if self._pool is None else self._pool.get_size() - self._pool.get_idle_size()
-        yield Usage("database", self._config.server_name, used, _MOST_CONNECTIONS)
+        yield Usage("database", self._config.server_name, used, _MAX_CONNECTIONS)
 
     async def begin(self) -> PostgresBranch:
         config = self._config
         if self._pool is None:
             self._pool = asyncpg.create_pool(
-                min_size=0, max_size=_MOST_CONNECTIONS, init=_keep_from_children, **connect_options(config)
+                min_size=0, max_size=_MAX_CONNECTIONS, init=_keep_from_children, **connect_options(config)
             )
         with connect_errors(config):
             await self._pool
             try:
                 connection = await self._pool.acquire(timeout=config.operation_timeout_s)
             except TimeoutError:
-                if self._pool.get_size() < _MOST_CONNECTIONS:
+                if self._pool.get_size() < _MAX_CONNECTIONS:
                     raise
                 raise Overloaded(
-                    f"{_MOST_CONNECTIONS} transactions of this node are at work in {config.server_name}",
+                    f"{_MAX_CONNECTIONS} transactions of this node are at work in {config.server_name}",
                     hint="keep them short, or start more nodes",
                 ) from None
         transaction = connection.transaction()

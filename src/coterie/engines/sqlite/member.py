@@ -30,7 +30,7 @@ _log = logging.getLogger("coterie.sqlite")
 _TICK_S = 0.25
 """How often timeouts are checked."""
 _FIRST_WAIT_S = 0.002
-_LOOK_S = 0.5
+_POLL_S = 0.5
 """How often the writer makes sure that other processes can find it."""
 
 
@@ -269,7 +269,7 @@ class Member:
         """Return True once somebody has removed the lock or its socket; False if the database is gone too."""
         file = OpenFile(self.config.path)
         while self._lock.is_intact():  # noqa: ASYNC110 - the kernel tells nobody
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         try:
             file.check()
         except Unavailable:

@@ -26,7 +26,7 @@ __all__ = ["WriterThread"]
 _log = logging.getLogger("coterie.sqlite")
 T = TypeVar("T")
 
-_MOST_NEWS = 1024
+_MAX_NEWS = 1024
 """How many transactions may wait for this process to hear of them. After that it restarts its watches."""
 
 _QUICK_S = 0.002
@@ -190,8 +190,8 @@ class WriterThread:
         answers, self._answers = self._answers, []
         news = self._news
         # If its event loop is blocked, what it waits for is bounded, but not what others do.
-        full = len(news) >= _MOST_NEWS
-        if not answers and (not (applied.commits or applied.appended) or len(news) > _MOST_NEWS):
+        full = len(news) >= _MAX_NEWS
+        if not answers and (not (applied.commits or applied.appended) or len(news) > _MAX_NEWS):
             return
         news.append((answers, None if full else applied))
         if not self._told:

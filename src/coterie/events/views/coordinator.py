@@ -39,7 +39,7 @@ _log = logging.getLogger("coterie.topics")
 _POLL_S = 0.5
 _NEARLY = 1000
 """A standby may stop the live version when it is at most so many events behind in each partition."""
-_MOST_TIMERS = 500
+_MAX_TIMERS = 500
 """How many timers fire before the coordinator looks at the versions again."""
 
 
@@ -179,7 +179,7 @@ class Coordinator:
                 return False
             # From this commit on, no event can set an earlier timer. So timers fire in their order.
             await Transactional(self._advance)(watermark)
-        timers = [each for each in await self._timers(_MOST_TIMERS) if read_timer(each)[0] <= watermark]
+        timers = [each for each in await self._timers(_MAX_TIMERS) if read_timer(each)[0] <= watermark]
         fired, size = 0, view.batch
         while fired < len(timers):
             try:
@@ -190,7 +190,7 @@ class Coordinator:
                 if size == 1:
                     raise
                 size //= 2
-        return len(timers) == _MOST_TIMERS
+        return len(timers) == _MAX_TIMERS
 
     async def _timers(self, limit: int) -> list[str]:
         prefix = self._view.own()

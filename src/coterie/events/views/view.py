@@ -33,7 +33,7 @@ _COMMIT_KEYS = 110
 """How many of a commit's 128 keys a batch plans to use. If it needs too many, the consumer splits it."""
 _POLL_S, _POLLS = 0.25, 20
 """How a batch waits for its turn. After that, the consumer logs it and tries again."""
-_MOST_VERSIONS = 999_999
+_MAX_VERSIONS = 999_999
 
 
 class ViewStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,8 +53,8 @@ class View:
     """What `app.view` and `app.join` declare. It runs on the nodes by itself."""
 
     def __init__(self, name: str, operator: Operator, into: StrongMap[Any] | None, version: int) -> None:
-        if type(version) is not int or not 1 <= version <= _MOST_VERSIONS:
-            raise InvalidConfiguration(f"the version of a view is 1 to {_MOST_VERSIONS}, not {version!r}")
+        if type(version) is not int or not 1 <= version <= _MAX_VERSIONS:
+            raise InvalidConfiguration(f"the version of a view is 1 to {_MAX_VERSIONS}, not {version!r}")
         for topic, key, at in operator.sources:
             check_plain_functions(f"the view {name!r}", key=key, at=at)
             if key is None and not topic.has_keys:

@@ -15,8 +15,8 @@ from ...errors import InvalidArgument, InvalidConfiguration
 
 __all__ = ["Activity", "LateEvent", "Sliding", "Tumbling", "Window", "timestamp"]
 
-_LONGEST_S = 10 * 366 * 86400
-_MOST_EVENTS = 10_000
+_MAX_S = 10 * 366 * 86400
+_MAX_EVENTS = 10_000
 
 
 class LateEvent(Exception):
@@ -93,8 +93,8 @@ class Sliding(Window):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if type(self.most) is not int or not 1 <= self.most <= _MOST_EVENTS:
-            raise InvalidConfiguration(f"a window holds 1 to {_MOST_EVENTS} events, not most={self.most!r}")
+        if type(self.most) is not int or not 1 <= self.most <= _MAX_EVENTS:
+            raise InvalidConfiguration(f"a window holds 1 to {_MAX_EVENTS} events, not most={self.most!r}")
 
 
 def timestamp(time: object) -> float:
@@ -108,7 +108,7 @@ def timestamp(time: object) -> float:
 
 
 def _check_seconds(name: str, value: object, least: float = 0) -> None:
-    if not isinstance(value, int | float) or not least <= value <= _LONGEST_S:
+    if not isinstance(value, int | float) or not least <= value <= _MAX_S:
         raise InvalidConfiguration(
             f"{name} of a window must be a number from {least} s to 10 years, not {value!r}"
         )

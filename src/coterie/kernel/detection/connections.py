@@ -17,7 +17,7 @@ __all__ = ["Connect", "Connections"]
 Connect = Callable[[Channel, float], Awaitable[object]]
 """Makes a harmless request on a channel, within a number of seconds, so that it connects."""
 
-_MOST_WAITING = 8
+_MAX_WAITING = 8
 """How many messages wait until a channel is connected. Older ones are dropped."""
 
 
@@ -27,7 +27,7 @@ class _Connection:
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.connected = False
-        self.waiting: deque[bytes] = deque(maxlen=_MOST_WAITING)
+        self.waiting: deque[bytes] = deque(maxlen=_MAX_WAITING)
 
 
 class Connections:

@@ -20,7 +20,7 @@ from .table import Known
 __all__ = ["Detector"]
 
 _log = logging.getLogger("coterie.detection")
-_MOST_CONNECTIONS = 64
+_MAX_CONNECTIONS = 64
 """How many connections stay open. In larger clusters a probe may have to connect first."""
 
 
@@ -49,7 +49,7 @@ class Detector:
         self.suspected: frozenset[str] = frozenset()
         """The ids of the nodes that are suspected or declared dead."""
         self._connections = Connections(
-            wire, connect, entropy=entropy, most=_MOST_CONNECTIONS, timeout_s=2 * config.period_s
+            wire, connect, entropy=entropy, most=_MAX_CONNECTIONS, timeout_s=2 * config.period_s
         )
         self._load = load
         self._on_change = on_change

@@ -37,8 +37,8 @@ from .table import Chance, Known, Table
 __all__ = ["Change", "Gossip", "Send", "Statistics"]
 
 
-_MOST_LATE = 64
-_MOST_RELAYS = 256
+_MAX_LATE = 64
+_MAX_RELAYS = 256
 """How many probes a node makes for others at once."""
 
 
@@ -304,7 +304,7 @@ class Gossip:
             if silent <= (self.config.silent_probes if probe.asked else 1):
                 self._silent[probe.target] = silent
                 self._late[number] = probe.target
-                if len(self._late) > _MOST_LATE:
+                if len(self._late) > _MAX_LATE:
                     del self._late[next(iter(self._late))]
                 return
         self._silent.pop(probe.target, None)
@@ -363,7 +363,7 @@ class Gossip:
         return []
 
     def _on_ping_request(self, request: PingRequest, known: Known, now: float) -> list[Send]:
-        if len(self._relays) >= _MOST_RELAYS or request.target not in self._members:
+        if len(self._relays) >= _MAX_RELAYS or request.target not in self._members:
             return [self._send(request.sender, Nack, request.number)]
         self._number += 1
         self._replan = True

@@ -6,7 +6,7 @@ from .messages import LoadReport
 
 __all__ = ["LoadTable"]
 
-_MOST_FRESH = 64
+_MAX_FRESH = 64
 """How many reports a node keeps to pass them on."""
 
 
@@ -45,7 +45,7 @@ class LoadTable:
             self._reports[report.id] = report
             self._fresh.pop(report.id, None)
             self._fresh[report.id] = report
-            if len(self._fresh) > _MOST_FRESH:
+            if len(self._fresh) > _MAX_FRESH:
                 del self._fresh[next(iter(self._fresh))]
 
     def drop(self, id_: str) -> None:

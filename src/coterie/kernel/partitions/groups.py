@@ -36,7 +36,7 @@ _SETTLE_S = 0.02
 _NEXT_S = 0.5
 """How much longer each further member waits for a plan before it makes one."""
 _MAX_RANK = 3
-_LOOK_S = 5.0
+_POLL_S = 5.0
 """How often a node compares the plan with what it does, if nothing seems to change."""
 _encode = msgspec.msgpack.Encoder().encode
 read_plan: Callable[[bytes], tuple[str, ...]] = record_decoder(tuple[str, ...], "a plan of a group")
@@ -317,7 +317,7 @@ class Groups:
                         entry = await store.get(key)
                         if entry is not None:
                             self._plans[unit] = read_plan(entry.value), version_of(entry)
-            await wait_at_most(self._to_plan, _LOOK_S)
+            await wait_at_most(self._to_plan, _POLL_S)
 
     # The partitions of this node.
 
@@ -349,7 +349,7 @@ class Groups:
             for error in await asyncio.gather(*taking, return_exceptions=True):
                 if error is not None:
                     raise error
-            await wait_at_most(self._to_take, _LOOK_S)
+            await wait_at_most(self._to_take, _POLL_S)
 
     async def _take_one(self, unit: Unit, partition: int, check: Check) -> None:
         key, lease = check.key, self._membership.membership.lease

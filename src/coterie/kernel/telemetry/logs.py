@@ -39,8 +39,8 @@ MAX_EXAMPLES = 10
 """How many trace ids, and how many request ids, a group keeps."""
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
-_MAX_URLS, _LONGEST_URL = 16, 300
-_SHORTEST_SECRET = 6
+_MAX_URLS, _MAX_URL = 16, 300
+_MIN_SECRET = 6
 """Shorter texts occur by chance, and masking them would give them away."""
 _secrets: dict[str, deque[tuple[str, ...]]] = {}
 """The latest values of each secret. Global, as `logging` is: any thread may log one."""
@@ -62,7 +62,7 @@ def parse_levels(text: str) -> dict[str, int]:
 
 def conceal(name: str, *values: str) -> None:
     """Have `redact` mask the `values` of the secret `name`, and those from before its last rotations."""
-    forms = {form for each in values if len(each) >= _SHORTEST_SECRET for form in (each, repr(each)[1:-1])}
+    forms = {form for each in values if len(each) >= _MIN_SECRET for form in (each, repr(each)[1:-1])}
     if forms:
         _secrets.setdefault(name, deque(maxlen=4)).append(tuple(forms))
 
@@ -84,7 +84,7 @@ def _masked(url: str, index: int) -> str:
     """Mask one of a text's URLs. `mask_url` can take cubic time, and a caller may have written the text."""
     if "@" not in url and "=" not in url:
         return url
-    if index < _MAX_URLS and len(url) <= _LONGEST_URL:
+    if index < _MAX_URLS and len(url) <= _MAX_URL:
         return mask_url(url)
     start, separator, _ = url.partition("://" if "@" in url else "=")
     return f"{start}{separator}(omitted)"

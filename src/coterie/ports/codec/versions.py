@@ -21,7 +21,7 @@ __all__ = ["UnknownFields", "canonical", "fields_with_defaults"]
 
 _NEAR = 8
 """Among how many neighbours the former state of a changed element of a list is looked for."""
-_MOST_PLACES = 10_000
+_MAX_PLACES = 10_000
 """For how many entries a map remembers that they may have unknown fields."""
 _decode = msgspec.msgpack.Decoder().decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -53,7 +53,7 @@ class UnknownFields:
         except (*UNREADABLE, *UNENCODABLE):
             pass  # It can be read only by its type.
         places[key] = None
-        if len(places) > _MOST_PLACES:
+        if len(places) > _MAX_PLACES:
             del places[next(iter(places))]
 
     def keep(self, stored: bytes, written: bytes) -> bytes:

@@ -26,7 +26,7 @@ from .names import checked_name, scoped
 
 __all__ = ["Barrier"]
 
-_MOST_PARTIES = 60
+_MAX_PARTIES = 60
 """Every engine takes a commit of twice as many keys, and two more."""
 _ARRIVED = 0
 _encode = msgspec.msgpack.Encoder().encode
@@ -46,8 +46,8 @@ class Barrier:
     def __init__(
         self, name: str, parties: int, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False
     ) -> None:
-        if type(parties) is not int or not 1 <= parties <= _MOST_PARTIES:
-            raise InvalidArgument(f"a barrier is for 1 to {_MOST_PARTIES} parties, not {parties!r}")
+        if type(parties) is not int or not 1 <= parties <= _MAX_PARTIES:
+            raise InvalidArgument(f"a barrier is for 1 to {_MAX_PARTIES} parties, not {parties!r}")
         self.name: str = checked_name("a barrier", name)
         self.parties: int = parties
         self.per_tenant: bool = per_tenant

@@ -20,7 +20,7 @@ D = TypeVar("D", bound="Callable[[Lease], Awaitable[object]]")
 L = TypeVar("L", bound="Lockable | ReadWriteLock")
 M = TypeVar("M")
 
-_MOST_LOCKS = 1000
+_MAX_LOCKS = 1000
 """A program may make up names of locks while it runs."""
 
 
@@ -77,7 +77,7 @@ class CoordinationDeclarations(Declarations):
         return Sequence(name, block=block, per_tenant=per_tenant)
 
     def _named(self, kind: str, lock: L) -> L:
-        if len(self.locks) < _MOST_LOCKS:
+        if len(self.locks) < _MAX_LOCKS:
             self.locks[f"{'per-tenant ' if lock.per_tenant else ''}{kind} {lock.name!r}"] = lock
         return lock
 

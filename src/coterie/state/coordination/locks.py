@@ -15,7 +15,7 @@ from .queueing import QueueSpec
 
 __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 
-_MOST_PLACES = 500
+_MAX_PLACES = 500
 
 
 class Lockable:
@@ -114,8 +114,8 @@ class Semaphore(Lockable):
     def __init__(
         self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S, per_tenant: bool = False
     ) -> None:
-        if type(places) is not int or not 1 <= places <= _MOST_PLACES:
-            raise InvalidArgument(f"a semaphore has 1 to {_MOST_PLACES} places, not {places!r}")
+        if type(places) is not int or not 1 <= places <= _MAX_PLACES:
+            raise InvalidArgument(f"a semaphore has 1 to {_MAX_PLACES} places, not {places!r}")
         self.places: int = places
         spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
         super().__init__(spec, wait_s, per_tenant=per_tenant)

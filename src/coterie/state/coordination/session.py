@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 _IDLE_RENEWALS = 10
 """After this many renewals in a row with nothing held, a session gives its lease back."""
-_MOST_KEYS = 100
+_MAX_KEYS = 100
 """How many keys one commit names."""
 
 
@@ -167,8 +167,8 @@ class Session:
         checks = [
             Check(key, member.version) for key, member in self._members.items() if member.version is not None
         ]
-        for first in range(0, len(checks), _MOST_KEYS):
-            part = tuple(checks[first : first + _MOST_KEYS])
+        for first in range(0, len(checks), _MAX_KEYS):
+            part = tuple(checks[first : first + _MAX_KEYS])
             try:
                 await self._store.commit(Commit(checks=part))
             except Conflict:
@@ -181,7 +181,7 @@ class Session:
 
     async def _delete(self) -> None:
         while self._deleting:
-            keys = tuple(sorted(self._deleting))[:_MOST_KEYS]
+            keys = tuple(sorted(self._deleting))[:_MAX_KEYS]
             await self._store.commit(Commit((), keys))
             self._deleting.difference_update(keys)
         for key in sorted(self._unconfirmed):

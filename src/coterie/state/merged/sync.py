@@ -35,7 +35,7 @@ __all__ = ["Peer", "Synchronizer", "exchange_rosters"]
 _log = logging.getLogger("coterie.replication")
 _BATCH_BYTES = 384 * 1024
 _IDLE_ROUNDS = 10
-_LONGEST_PAUSE_S = 2.0
+_MAX_PAUSE_S = 2.0
 
 
 class Push(msgspec.Struct, frozen=True, array_like=True):
@@ -326,9 +326,7 @@ class Synchronizer:
             self.progress.clear()
             if peer.failures:
                 await asyncio.sleep(0.05)
-                await wait_at_most(
-                    peer.retry, backoff_s(peer.failures, first_s=0.05, longest_s=_LONGEST_PAUSE_S)
-                )
+                await wait_at_most(peer.retry, backoff_s(peer.failures, first_s=0.05, longest_s=_MAX_PAUSE_S))
 
     def _request(self, peer: Peer) -> Request:
         if peer.survey:

@@ -63,7 +63,7 @@ E = TypeVar("E")
 E_contra = TypeVar("E_contra", contravariant=True)
 
 
-_MOST_SCANNED = 10_000
+_MAX_SCANNED = 10_000
 RUNNING: ContextVar[Transaction] = ContextVar("coterie_transaction")
 
 
@@ -187,9 +187,9 @@ class Transaction:
                 continue  # It has deleted expired entries.
             last = page.entries[-1].key if page.more else ""
             items = self._items(mapping, binding, page, start, last)
-            if len(items) >= limit or not page.more or wanted >= _MOST_SCANNED:
+            if len(items) >= limit or not page.more or wanted >= _MAX_SCANNED:
                 break
-            wanted = min(2 * wanted, _MOST_SCANNED)
+            wanted = min(2 * wanted, _MAX_SCANNED)
         self._ranges.append(Range(start, last, len(page.entries), page.revision))
         return items[:limit]
 

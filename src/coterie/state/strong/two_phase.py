@@ -48,7 +48,7 @@ __all__ = ["Coordinator", "Database", "Decision", "GlobalTransaction", "prefix_o
 
 _log = logging.getLogger("coterie.state")
 
-_LOOK_S = 5.0
+_POLL_S = 5.0
 """How often a node looks for transactions that nobody works on."""
 _CALLER_S = 60.0
 """For how long a program that is no node may take from its first record to the decision."""
@@ -119,7 +119,7 @@ class Coordinator:
         self._prefix = prefix_of(runtime.app.name)
         self._names = f"coterie/{runtime.app.name}/"
         self._participants = participants
-        self._background = Background(runtime.ports.entropy.random, longest_pause_s=_LOOK_S)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=_POLL_S)
         self._active: set[str] = set()
         self._woken = asyncio.Event()
         self.in_doubt: int = 0
@@ -324,7 +324,7 @@ class Coordinator:
             entries = await read_all(self._store, self._prefix)
             self.in_doubt = len(entries)
             await asyncio.gather(*(self._take(entry) for entry in entries))
-            await wait_at_most(self._woken, _LOOK_S)
+            await wait_at_most(self._woken, _POLL_S)
 
     async def _take(self, entry: Entry) -> None:
         """End a transaction if nobody works on it."""

@@ -14,7 +14,7 @@ from .universes.decorator import OPTIONS, Options, UniverseFailed
 __all__ = ["pytest_addoption", "pytest_runtest_call", "pytest_runtest_makereport"]
 
 _CACHE = "coterie/failed-universes"
-_MOST_SEEDS = 20
+_MAX_SEEDS = 20
 """How many failed seeds of one test are kept."""
 
 
@@ -53,7 +53,7 @@ def _remember(config: pytest.Config, test: str, seed: int, failed: bool) -> None
         return
     every = _failed_seeds(config)
     others = [known for known in every.pop(test, ()) if known != seed]
-    kept = [seed, *others][:_MOST_SEEDS] if failed else others
+    kept = [seed, *others][:_MAX_SEEDS] if failed else others
     cache.set(_CACHE, {**every, test: kept} if kept else every)
 
 

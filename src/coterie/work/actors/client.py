@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 __all__ = ["ActorRemote"]
 
 _MAX_DEPTH = 32
-_LONGEST_PAUSE_S = 0.5
+_MAX_PAUSE_S = 0.5
 _LAST_ATTEMPT_S = 0.05
 """No resend starts with less time than this. It would only turn a known outcome into an unknown one."""
 
@@ -170,8 +170,8 @@ class ActorRemote(Remote):
                 raise self.error_of(call.refusal)
         if call.unreachable:
             call.resends += 1
-            first_s = 0.002 if call.refusal is None else _LONGEST_PAUSE_S
-            pause_s = backoff_s(call.resends, first_s=first_s, longest_s=_LONGEST_PAUSE_S)
+            first_s = 0.002 if call.refusal is None else _MAX_PAUSE_S
+            pause_s = backoff_s(call.resends, first_s=first_s, longest_s=_MAX_PAUSE_S)
             wake = min(call.until, self._time() + pause_s * (0.5 + self._entropy.random() / 2))
             while placement.addresses[partition] in call.tried and (left_s := wake - self._time()) > 0:
                 await wait_at_most(placement.changed, left_s + 0.001)

@@ -28,7 +28,7 @@ __all__ = ["Intent", "unfinished_turn"]
 
 _log = logging.getLogger("coterie.actors")
 _TRANSIENT = (asyncio.CancelledError, DeadlineExceeded, Fenced, LeaseLost, Overloaded, Unavailable)
-_LONGEST_PAUSE_S = 5.0
+_MAX_PAUSE_S = 5.0
 
 
 class Intent:
@@ -118,7 +118,7 @@ class Intent:
         try:
             with activation.host.logging_failure(f"finishing {activation.name}.{turn.method.name}"):
                 if found.failures:
-                    await asyncio.sleep(backoff_s(found.failures, first_s=0.1, longest_s=_LONGEST_PAUSE_S))
+                    await asyncio.sleep(backoff_s(found.failures, first_s=0.1, longest_s=_MAX_PAUSE_S))
                 # Count the attempt first: the message itself may be what crashes the node.
                 counted = replace(found, failures=found.failures + 1, error=Interrupted.__name__)
                 await self._write(counted, Check(entry.key, entry.version))

@@ -34,10 +34,10 @@ _log = logging.getLogger("coterie.actors")
 MAX_EXPECTED = 8192
 """How many reminders of a partition are kept in memory. A scan finds the later ones when their time comes."""
 _MAX_RUNNING = 16
-_LOOK_S = 30.0
+_POLL_S = 30.0
 """The longest sleep, since the wall clock may jump."""
 _OUTAGE_S = 0.5
-_LONGEST_PAUSE_S = 300.0
+_MAX_PAUSE_S = 300.0
 
 
 class Reminders:
@@ -84,7 +84,7 @@ class Reminders:
                 continue
             later = (due for due in (*self._expected.values(), self._horizon) if due > now)
             self._wake_at = min(later, default=math.inf)
-            await wait_at_most(self._changed, min(_LOOK_S, self._wake_at - now + 0.001))
+            await wait_at_most(self._changed, min(_POLL_S, self._wake_at - now + 0.001))
 
     async def _scan(self) -> None:
         self._horizon = math.inf
@@ -167,7 +167,7 @@ class Reminders:
 
     async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:
         host, failures = self._host, reminder.failures + 1
-        pause_s = backoff_s(failures, first_s=0.25, longest_s=_LONGEST_PAUSE_S)
+        pause_s = backoff_s(failures, first_s=0.25, longest_s=_MAX_PAUSE_S)
         name, kind = reminder.target.partition("(")[0], type(error).__name__
         _log.error(
             "the reminder %s of %r failed, and is retried in %g s: %s: %s",

@@ -42,7 +42,7 @@ _DAYS = {"sun": 0, "mon": 1, "tue": 2, "wed": 3, "thu": 4, "fri": 5, "sat": 6}
 _FIELDS = (("minute", 0, 59), ("hour", 0, 23), ("day of the month", 1, 31), ("month", 1, 12))
 LAST = 32
 """Stands for the last day of a month."""
-_LONGEST_DAYS = 366 * 9
+_MAX_DAYS = 366 * 9
 """The longest time between two ticks: from one 29th of February to the next, across a year like 2100."""
 
 
@@ -115,7 +115,7 @@ class Cron(msgspec.Struct, frozen=True):
         """Go through the local times, also through those that the clock skips."""
         minutes, hours = sorted(self.sets[0]), sorted(self.sets[1])
         day = self.at(at).replace(tzinfo=None, hour=0, minute=0, second=0, microsecond=0) - timedelta(days=1)
-        for _ in range(_LONGEST_DAYS):
+        for _ in range(_MAX_DAYS):
             if self._matches(day):
                 for hour in hours:
                     for minute in minutes:
@@ -129,7 +129,7 @@ class Cron(msgspec.Struct, frozen=True):
         """Go through the elapsed time, a minute, an hour or a day at a time."""
         minutes, hours = sorted(self.sets[0]), self.sets[1]
         moment = math.floor(at / 60) * 60.0 + 60.0
-        limit = moment + _LONGEST_DAYS * 86400
+        limit = moment + _MAX_DAYS * 86400
         while moment < limit:
             local = self.at(moment)
             if not self._matches(local):

@@ -49,11 +49,11 @@ Crashed: TypeAlias = Literal["again", "leave"]
 
 _PASSING = (Unavailable, Overloaded, RateLimited, DeadlineExceeded, TimeoutError, ConnectionError)
 """Errors that may be over when the function runs again."""
-_MOST_DUE = 1000
+_MAX_DUE = 1000
 _KEEP = 50
 _SKEW_S = 5.0
 """By how much the clocks of two nodes may differ before one of them counts as wrong."""
-_MOST_ATTEMPTS = 10
+_MAX_ATTEMPTS = 10
 """A function that kills its node must not kill one node after the other."""
 
 
@@ -220,7 +220,7 @@ def decide(
     clocks = _compare_clocks(schedule, record, now=now, node=node, known_s=known_s, followed=followed)
     if clocks is not None:
         return clocks
-    ticks, cut = due(schedule, record.tick, now, most=_MOST_DUE)
+    ticks, cut = due(schedule, record.tick, now, most=_MAX_DUE)
     over = {run.tick for run in record.runs if run.status is not RunStatus.MISSED}
     ticks = [tick for tick in ticks if tick not in over]  # Decided before a clock was set back.
     if not ticks:
@@ -284,7 +284,7 @@ def _decide_due(
 
 
 def _after_a_crash(policy: JobPolicy, record: Record, dead: Run, now: float, node: str) -> Decided:
-    if policy.crashed == "leave" or dead.attempt >= _MOST_ATTEMPTS:
+    if policy.crashed == "leave" or dead.attempt >= _MAX_ATTEMPTS:
         over = msgspec.structs.replace(dead, status=RunStatus.CRASHED, ended=now)
         return Decided(_replaced(record, dead, over), None, dead)
     again = Run(tick=dead.tick, status=RunStatus.RUNNING, node=node, started=now, attempt=dead.attempt + 1)

@@ -45,11 +45,11 @@ __all__ = ["Job", "JobRunner", "Tick"]
 _log = logging.getLogger("coterie.coordination")
 _encode = msgspec.msgpack.Encoder().encode
 
-_LONGEST_SLEEP_S = 60.0
+_MAX_SLEEP_S = 60.0
 """The wall clock may be set at any time, so a node looks at it at least this often."""
-_MOST_DELETED = 64
+_MAX_DELETED = 64
 """How many records of steps are deleted with the end of a run. Others vanish with their lease."""
-_MOST_BACKFILLED = 10_000
+_MAX_BACKFILLED = 10_000
 _AT_ONCE = 100
 """How many runs `backfill` starts at the same time."""
 _STAGGER_S = 0.2
@@ -166,10 +166,10 @@ class Job:
         if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
             raise InvalidArgument(f"from {since} to {until} is no past time with a time zone")
         first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
-        ticks, cut = due(self.schedule, first, last, most=_MOST_BACKFILLED)
+        ticks, cut = due(self.schedule, first, last, most=_MAX_BACKFILLED)
         if cut:
             raise InvalidArgument(
-                f"{self.name!r} has more than {_MOST_BACKFILLED:,} ticks from {since} to {until}",
+                f"{self.name!r} has more than {_MAX_BACKFILLED:,} ticks from {since} to {until}",
                 hint="do it in parts",
             )
         for part in range(0, len(ticks), _AT_ONCE):
@@ -184,7 +184,7 @@ class Job:
 class JobRunner:
     """Competes with the other nodes for each tick of one job, and runs the job for those that it wins."""
 
-    def __init__(self, job: Job, here: Coordination, *, longest_sleep_s: float = _LONGEST_SLEEP_S) -> None:
+    def __init__(self, job: Job, here: Coordination, *, longest_sleep_s: float = _MAX_SLEEP_S) -> None:
         self._job = job
         self._here = here
         self._prefix = job.prefix(here)
@@ -367,7 +367,7 @@ class JobRunner:
             )
             if entry is not None and ended is not None:
                 put, check = Put(key, _encode(ended)), Check(key, entry.version)
-                await here.store.commit(Commit((put,), (tick.key, *journal[:_MOST_DELETED]), (check,)))
+                await here.store.commit(Commit((put,), (tick.key, *journal[:_MAX_DELETED]), (check,)))
         except (Conflict, Unavailable):
             return tick.session.ended
         return True

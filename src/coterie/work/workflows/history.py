@@ -46,7 +46,7 @@ __all__ = [
 
 _PAGE = 500
 _TERMINATE_S = 60.0
-_MOST_COPIED = 40
+_MAX_COPIED = 40
 """How many records one commit writes: etcd takes up to 1.5 MiB, and each may have 32 KiB."""
 
 
@@ -232,8 +232,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         copy = Record(record.name, await payloads.keep(record.result), encode(detail))
         puts.append(Put(f"{prefix}{position}", encode(copy)))
     unchanged = (Check(runs.keys.head(to), version),)
-    for first in range(0, len(puts), _MOST_COPIED):
-        await runs.store.commit(Commit(tuple(puts[first : first + _MOST_COPIED]), (), unchanged))
+    for first in range(0, len(puts), _MAX_COPIED):
+        await runs.store.commit(Commit(tuple(puts[first : first + _MAX_COPIED]), (), unchanged))
     await runs.resume(to)
     return to
 

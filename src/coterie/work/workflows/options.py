@@ -15,8 +15,8 @@ from .records import LATEST
 
 __all__ = ["OPTIONS", "Options"]
 
-_MOST_ATTRIBUTES = 10
-_LONGEST_NAME = 100
+_MAX_ATTRIBUTES = 10
+_MAX_NAME = 100
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,8 +92,8 @@ def _is_time(seconds: object) -> bool:
 
 def _check_attributes(attributes: Any) -> None:
     """Raise `InvalidArgument` unless attributes of a run can be parts of keys."""
-    if not isinstance(attributes, Mapping) or len(attributes) > _MOST_ATTRIBUTES:
-        raise InvalidArgument(f"a run has up to {_MOST_ATTRIBUTES} attributes, not {attributes!r:.60}")
+    if not isinstance(attributes, Mapping) or len(attributes) > _MAX_ATTRIBUTES:
+        raise InvalidArgument(f"a run has up to {_MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")
     for name, value in attributes.items():
         if not (type(name) is str and name.isidentifier() and type(value) is str):
             raise InvalidArgument(
@@ -103,8 +103,8 @@ def _check_attributes(attributes: Any) -> None:
 
 
 def _check_text(what: str, value: Any) -> None:
-    if type(value) is not str or not value.isprintable() or not 0 < len(value.encode()) <= _LONGEST_NAME:
-        raise InvalidArgument(f"{what} must have 1 to {_LONGEST_NAME} printable bytes, not {value!r:.60}")
+    if type(value) is not str or not value.isprintable() or not 0 < len(value.encode()) <= _MAX_NAME:
+        raise InvalidArgument(f"{what} must have 1 to {_MAX_NAME} printable bytes, not {value!r:.60}")
 
 
 def _check_type(name: str, value: object, expected: type, hint: str) -> None:

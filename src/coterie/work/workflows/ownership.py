@@ -21,7 +21,7 @@ from ...ports.background import backoff_s
 from ...ports.store import Check, Commit, Fence, Put, Store, version_of
 from .body import Stuck
 from .keys import joined
-from .payloads import MOST_BYTES, Payloads, pieces_of
+from .payloads import MAX_BYTES, Payloads, pieces_of
 from .player import Lost
 from .records import Head, encode, past_records, read_answers
 
@@ -38,7 +38,7 @@ SILENT = (DeadlineExceeded, Overloaded, Unavailable)
 """The errors that mean "no answer for now"."""
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
-_MOST_DELETED = 60
+_MAX_DELETED = 60
 """How many keys one commit deletes."""
 
 
@@ -157,7 +157,7 @@ class OwnedRun:
         """Record how the run has ended, and replace its journal with one entry that expires."""
         node, head, records = self.node, self.head, await self.history()
         # A huge history must not keep the run from ending.
-        while len(past := encode(records)) > MOST_BYTES // 2:
+        while len(past := encode(records)) > MAX_BYTES // 2:
             del records[len(records) // 2 :]
         ended = msgspec.structs.replace(head, ended=node.clock.time(), place="", **changes)
         stale = [head.place] if head.place else []
@@ -172,7 +172,7 @@ class OwnedRun:
                 deletes = (*stale, *pieces, node.keys.index(head))
                 ending = node.keys.change(None, self.version, after, lease=puts[0].lease)
                 version = await self.commit(
-                    Commit((*ending.puts, *puts), deletes[:_MOST_DELETED], ending.checks)
+                    Commit((*ending.puts, *puts), deletes[:_MAX_DELETED], ending.checks)
                 )
             except LeaseLost:
                 node.retention.forget()
@@ -182,8 +182,8 @@ class OwnedRun:
                 if version is None:
                     raise Lost
                 self._wrote(after, version)
-                if len(deletes) > _MOST_DELETED:
-                    await self.delete(deletes[_MOST_DELETED:])
+                if len(deletes) > _MAX_DELETED:
+                    await self.delete(deletes[_MAX_DELETED:])
                 return
 
     async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
@@ -269,5 +269,5 @@ async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> lis
 
 async def delete(store: Store, keys: Sequence[str], checks: tuple[Check, ...]) -> None:
     """Delete entries in order, for as long as `checks` hold."""
-    for first in range(0, len(keys), _MOST_DELETED):
-        await store.commit(Commit((), tuple(keys[first : first + _MOST_DELETED]), checks))
+    for first in range(0, len(keys), _MAX_DELETED):
+        await store.commit(Commit((), tuple(keys[first : first + _MAX_DELETED]), checks))

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from ...ports.codec import EncryptionKeys
     from .keys import Keys
 
-__all__ = ["INLINE_BYTES", "MOST_BYTES", "Payloads", "Seals", "pieces_of"]
+__all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "Seals", "pieces_of"]
 
-MOST_BYTES = 64 * 1024 * 1024
+MAX_BYTES = 64 * 1024 * 1024
 """How large an argument or a result may be."""
 INLINE_BYTES = 32 * 1024
 """Larger values have pieces of their own."""
@@ -94,9 +94,9 @@ class Payloads(Seals):
         kept = self.seal(value)
         if len(kept) <= INLINE_BYTES:
             return kept
-        if len(kept) > MOST_BYTES:
+        if len(kept) > MAX_BYTES:
             raise TooLarge(
-                f"it has {len(kept) / 2**20:.0f} MiB; the limit is {MOST_BYTES // 2**20}",
+                f"it has {len(kept) / 2**20:.0f} MiB; the limit is {MAX_BYTES // 2**20}",
                 hint="keep it elsewhere, and pass on where it is",
             )
         self.has_pieces = True

@@ -12,7 +12,7 @@ from .steps import body_here, step_here
 __all__ = ["Query"]
 
 R = TypeVar("R")
-_MOST_BYTES = 32 * 1024
+_MAX_BYTES = 32 * 1024
 
 
 class Query(Generic[R]):
@@ -40,9 +40,9 @@ class Query(Generic[R]):
             encoded = self.codec.encode(self.codec.validate(value))
         except UNENCODABLE as error:
             raise InvalidArgument(f"the query {self.name!r}: {error}") from error
-        if len(encoded) > _MOST_BYTES:
+        if len(encoded) > _MAX_BYTES:
             raise InvalidArgument(
-                f"the query {self.name!r} cannot hold {len(encoded)} bytes: the limit is {_MOST_BYTES}",
+                f"the query {self.name!r} cannot hold {len(encoded)} bytes: the limit is {_MAX_BYTES}",
                 hint="publish a part of it, or a summary",
             )
         return encoded

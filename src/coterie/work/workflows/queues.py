@@ -10,7 +10,7 @@ __all__ = ["HIGHEST", "Queue"]
 
 HIGHEST = 9
 """The highest priority. The lowest is -9."""
-_MOST_PLACES = 10_000
+_MAX_PLACES = 10_000
 
 
 class Queue:
@@ -25,10 +25,10 @@ class Queue:
     ) -> None:
         self.name: str = checked_name("a queue", name)
         for what, places in (("concurrency", concurrency), ("per_key", per_key)):
-            if places is not None and (type(places) is not int or not 1 <= places <= _MOST_PLACES):
+            if places is not None and (type(places) is not int or not 1 <= places <= _MAX_PLACES):
                 raise InvalidConfiguration(
                     f"{what} is how many runs the queue {name!r} allows at once: "
-                    f"1 to {_MOST_PLACES}, not {places!r}"
+                    f"1 to {_MAX_PLACES}, not {places!r}"
                 )
         if per_s is not None and not 1e-5 <= per_s <= 1e5:
             raise InvalidConfiguration(

@@ -56,8 +56,8 @@ UNDO = "-undo"
 
 
 _MAX_ID = 200
-_MOST_DETAIL_BYTES = 32 * 1024
-_LONGEST_TEXT = 4000
+_MAX_DETAIL_BYTES = 32 * 1024
+_MAX_TEXT = 4000
 
 
 class Status(enum.StrEnum):
@@ -93,7 +93,7 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
         Of one that is too large, the type and the beginning of the message are kept.
         """
-        detail = failure.detail if len(failure.detail) <= _MOST_DETAIL_BYTES else b""
+        detail = failure.detail if len(failure.detail) <= _MAX_DETAIL_BYTES else b""
         return cls(failure.code, clipped(failure.message), clipped(failure.hint), failure.outcome, detail)
 
     @property
@@ -230,7 +230,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def clipped(text: str) -> str:
     """Return the beginning of the text of an error: others may be megabytes long."""
-    return text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}..."
+    return text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]}..."
 
 
 def past_records(records: Mapping[str, Record]) -> list[tuple[str, Record]]:

@@ -30,7 +30,7 @@ from .places import Places
 from .queues import Queue
 from .records import Head, Status, read_head
 from .run import Run
-from .runs import LOOK_S, WAKE, Runs
+from .runs import POLL_S, WAKE, Runs
 
 if TYPE_CHECKING:
     from .workflow import Workflow
@@ -45,9 +45,9 @@ _AT_ONCE = 20
 """How many runs of a queue one commit takes."""
 _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
-_MOST_RUNS = 20_000
+_MAX_RUNS = 20_000
 """How many runs a node works on. Others wait for a node that has room."""
-_MOST_TAKEOVERS = 10
+_MAX_TAKEOVERS = 10
 """A run is parked after this many takeovers in a row without a new record."""
 _GRACE_S = 0.02
 """When a timer fires, the other nodes leave the run to the node it is assigned to for this long."""
@@ -164,17 +164,17 @@ class Runner(Runs):
 
     @property
     def _has_room(self) -> bool:
-        return not self.leaving and len(self.runs) < _MOST_RUNS
+        return not self.leaving and len(self.runs) < _MAX_RUNS
 
     @property
     def is_crowded(self) -> bool:
         """Whether the node is close to its limit of runs."""
-        return len(self.runs) > 0.9 * _MOST_RUNS
+        return len(self.runs) > 0.9 * _MAX_RUNS
 
     @property
     def usage(self) -> Usage:
         """How many runs the node works on, and how many it may."""
-        return Usage("workflows", "runs", len(self.runs), _MOST_RUNS)
+        return Usage("workflows", "runs", len(self.runs), _MAX_RUNS)
 
     def _owned(self, head: Head, **changes: Any) -> Head:
         """Return `head` with this node as the owner."""
@@ -223,7 +223,7 @@ class Runner(Runs):
             self._measure(run.head)
         if run.head.queue:
             self._has_places.set()
-        if not run.head.has_ended or len(self.runs) == _MOST_RUNS - 1:
+        if not run.head.has_ended or len(self.runs) == _MAX_RUNS - 1:
             self._due.set()  # There is room, or the run itself may be due again, such as to be undone.
 
     def _measure(self, head: Head) -> None:
@@ -238,7 +238,7 @@ class Runner(Runs):
         while True:
             self._due.clear()
             now = self.clock.time()
-            wake_at = now + LOOK_S
+            wake_at = now + POLL_S
             after, more = "", True
             while more and self._has_room:
                 page = await self.store.scan(
@@ -332,7 +332,7 @@ class Runner(Runs):
                     _log.info("the node %s is gone: its workflows continue elsewhere", owner)
                     await self._adopt(owner)
                 after = f"{self.keys.owned}{owner}0"  # "0" comes after "/": on to the next owner.
-            await wait_at_most(self._orphaned, LOOK_S)
+            await wait_at_most(self._orphaned, POLL_S)
 
     async def _adopt(self, owner: str) -> None:
         prefix = f"{self.keys.owned}{owner}/"
@@ -348,7 +348,7 @@ class Runner(Runs):
         They differ if the answer to a claim was lost, or if a run was taken away during a long step.
         """
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             known = {*self.runs, *self._claiming}
             entries = await read_all(self.store, f"{self.keys.owned}{self._runtime.id}/")
             owned = {path_in_index(entry.key): entry.key for entry in entries}
@@ -396,7 +396,7 @@ class Runner(Runs):
             )
             return
         owned = self._owned(head, takeovers=head.takeovers + (head.status is Status.RUNNING))
-        if owned.takeovers > _MOST_TAKEOVERS:
+        if owned.takeovers > _MAX_TAKEOVERS:
             owned = await self._count_again(owned)
         await self._claim(self.keys.change(head, version, owned), [owned] if owned.owner else [])
 
@@ -437,7 +437,7 @@ class Runner(Runs):
         recorded = len(await read_all(self.store, self.keys.journal(head.path, head.turn)))
         if recorded > head.recorded:
             return msgspec.structs.replace(head, takeovers=1, recorded=recorded)
-        error = f"{_MOST_TAKEOVERS} nodes in a row have died at the same step of this run"
+        error = f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run"
         return msgspec.structs.replace(
             head, status=Status.PARKED, owner="", place="", error=error, takeovers=0
         )

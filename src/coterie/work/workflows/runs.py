@@ -55,17 +55,17 @@ if TYPE_CHECKING:
     from .player import Errors
     from .workflow import Workflow
 
-__all__ = ["LOOK_S", "WAKE", "Runs"]
+__all__ = ["POLL_S", "WAKE", "Runs"]
 
 WAKE = "workflows"
 """The message that tells a node that a run is due."""
-LOOK_S = 5.0
+POLL_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
-_MOST_WATCHES = 20
+_MAX_WATCHES = 20
 """How many callers may wait for a run with a watch. Any others poll."""
-_MOST_LOOKS_PER_S = 1000
+_MAX_POLLS_PER_S = 1000
 _MAILBOX_BYTES = 512 * 1024
-_MOST_SIGNALS = 100
+_MAX_SIGNALS = 100
 """How many signals of one kind wait for a run."""
 
 
@@ -181,7 +181,7 @@ class Runs:
             except Conflict:
                 continue
             else:
-                if head.due - now < LOOK_S:
+                if head.due - now < POLL_S:
                     await self._wake_somebody(head)
                 return id_
         raise Conflict(f"the run {latest} changed during each attempt to start it")
@@ -205,7 +205,7 @@ class Runs:
 
     async def _create(self, head: Head) -> None:
         await self.store.commit(self._creation(head))
-        if head.due - head.created < LOOK_S:
+        if head.due - head.created < POLL_S:
             await self._wake_somebody(head)
 
     def _creation(self, head: Head) -> Commit:
@@ -262,7 +262,7 @@ class Runs:
 
     async def _settled(self, path: str) -> Head:
         """Return the state of a run once it has ended or is parked."""
-        while self._watches >= _MOST_WATCHES:  # Thousands of them would keep any engine busy.
+        while self._watches >= _MAX_WATCHES:  # Thousands of them would keep any engine busy.
             news = self._looking.setdefault(path, asyncio.Event())
             news.clear()
             try:
@@ -270,7 +270,7 @@ class Runs:
                     head = await self.read(path)
                     if head.is_settled:
                         return head
-                pause_s = max(1.0, len(self._looking) / _MOST_LOOKS_PER_S)
+                pause_s = max(1.0, len(self._looking) / _MAX_POLLS_PER_S)
                 await wait_at_most(news, pause_s * (0.5 + self.entropy.random()))
             finally:
                 self._looking.pop(path, None)
@@ -395,7 +395,7 @@ class Runs:
             entry = await self.store.get(place)
             pending = [] if entry is None else read_signals(entry.value)
             size = len(sealed) + (0 if entry is None else len(entry.value))
-            if sum(kind == name for kind, _ in pending) >= _MOST_SIGNALS or size > _MAILBOX_BYTES:
+            if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or size > _MAILBOX_BYTES:
                 raise Overloaded(
                     f"the run {path} has yet to take {len(pending)} signals",
                     hint=f"send {name!r} again later",

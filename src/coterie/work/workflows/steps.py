@@ -57,7 +57,7 @@ Ts = TypeVarTuple("Ts")
 Coro: TypeAlias = Coroutine[Any, Any, R]
 """What type checkers report if nobody awaits it."""
 
-_MOST_BRANCHES = 1000
+_MAX_BRANCHES = 1000
 _IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
 
@@ -275,9 +275,9 @@ def gather(*branches: Any) -> Coro[Any]:
     body = body_here("gather(...) of a workflow")
     several = len(branches) != 1 or inspect.isawaitable(branches[0])
     found = tuple(branches if several else branches[0])
-    if len(found) > _MOST_BRANCHES or not all(hasattr(each, "send") for each in found):
+    if len(found) > _MAX_BRANCHES or not all(hasattr(each, "send") for each in found):
         raise InvalidArgument(
-            f"gather takes up to {_MOST_BRANCHES} steps or coroutines, not {len(found)}: {found!r:.100}",
+            f"gather takes up to {_MAX_BRANCHES} steps or coroutines, not {len(found)}: {found!r:.100}",
             hint="for more, start a workflow for each",
         )
     result = tuple if several else list

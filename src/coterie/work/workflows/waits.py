@@ -14,7 +14,7 @@ from ...ports.store import Check, Commit, Put, version_of
 from .keys import joined
 from .player import Left
 from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_signals
-from .runs import LOOK_S
+from .runs import POLL_S
 from .steps import Coro, SleepCall, StepCall, WaitCall
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ _POLL_S = 1.0
 """How often a waiting branch of a gather checks for its signal, and whether the other branches wait too."""
 _SHORT_S = 10.0
 """A run that has nothing to do for longer than this is suspended."""
-_LONGEST_EVICTION_S = 600.0
+_MAX_EVICTION_S = 600.0
 """How long a parent that was evicted from a crowded node may take to notice that its child has ended."""
 
 
@@ -97,11 +97,11 @@ class Waits:
         """Wait for a child. Parents leave a crowded node, or there would be no room for their children."""
         task = asyncio.create_task(waiting)
         try:
-            while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
+            while not (await asyncio.wait([task], timeout=POLL_S))[0]:
                 self._open.pop(call.position, None)
                 if self._run.node.is_crowded:
                     now = self._clock.time()
-                    away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _LONGEST_EVICTION_S)
+                    away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _MAX_EVICTION_S)
                     self._open[call.position] = _Wait(now + away_s)
                 self._leave_if_idle()
             return task.result()

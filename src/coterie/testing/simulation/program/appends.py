@@ -16,7 +16,7 @@ from .notebook import DELETED, Notebook
 
 __all__ = ["as_appends"]
 
-_MOST_ELEMENTS = 1_000_000
+_MAX_ELEMENTS = 1_000_000
 """How many elements the lists of single reads may have together. Reads beyond that are left out."""
 
 
@@ -43,7 +43,7 @@ def as_appends(notebook: Notebook) -> list[Interval]:
             if number == DELETED:
                 lists.setdefault(key, _List()).deleted = True
     found = [_transaction(commit, lists, notebook) for commit in notebook.commits]
-    left = _MOST_ELEMENTS
+    left = _MAX_ELEMENTS
     for seen in notebook.seen:
         elements = _read(lists, seen.key, seen.version)
         if elements is None or len(elements) > left:

@@ -21,8 +21,8 @@ __all__ = ["Channel", "Connection"]
 T = TypeVar("T")
 
 _REQUEST_BYTES = 200
-_LONGEST_RETRY_S = 1.0
-_LONGEST_DELAY_S = 20.0
+_MAX_RETRY_S = 1.0
+_MAX_DELAY_S = 20.0
 """TCP's back-off can hold up a connection for minutes after a short loss. A real client would reconnect."""
 
 
@@ -41,7 +41,7 @@ class Channel:
     def send(self, deliver: Callable[[], object], wanted: Callable[[], bool]) -> None:
         """Call `deliver` in the world's scope when the message arrives."""
         now = self._loop.time()
-        arrival = min(self._link.segment(now, _REQUEST_BYTES), now + _LONGEST_DELAY_S)
+        arrival = min(self._link.segment(now, _REQUEST_BYTES), now + _MAX_DELAY_S)
         arrival = self._last_arrival_s = max(arrival, self._last_arrival_s)
         self._loop.call_in_world(arrival, self._arrive, deliver, wanted, RTO_S)
 
@@ -51,7 +51,7 @@ class Channel:
         if self._link.cut or not self._target.up:
             later = self._loop.time() + retry_s
             self._last_arrival_s = max(self._last_arrival_s, later)
-            again = min(2 * retry_s, _LONGEST_RETRY_S)
+            again = min(2 * retry_s, _MAX_RETRY_S)
             self._loop.call_in_world(later, self._arrive, deliver, wanted, again)
         else:
             deliver()
