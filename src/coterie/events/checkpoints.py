@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import msgspec
 
 from ..errors import Conflict, Fenced
-from ..kernel import Execution, Journal, Owner, Record, Runtime, Step, read_all
+from ..kernel import Execution, Journal, Owner, Runtime, Step, StepRecord, read_all
 from ..kernel.partitions.groups import Ownership
 from ..ports.log import Stored
 from ..ports.store import Commit, Put
@@ -50,7 +50,7 @@ def _key(journal: Journal, events: Sequence[Stored]) -> str:
 def done_step(journal: Journal, events: Sequence[Stored]) -> Step:
     """Return the step whose commit says that `events` are done."""
     offsets = encode([each.offset for each in events]) if len(events) > 1 else b""
-    return Step(journal, _key(journal, events), Record("event", b"", offsets))
+    return Step(journal, _key(journal, events), StepRecord("event", b"", offsets))
 
 
 class EventExecution(msgspec.Struct, gc=False):

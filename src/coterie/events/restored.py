@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..kernel import Journal, Record
+from ..kernel import Journal, StepRecord
 from ..ports.store import Commit, Put
 from .events import encode
 from .progress import Cursor
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 __all__ = ["forget_lost", "offsets_of"]
 
 
-def offsets_of(key: str, record: Record) -> Collection[int]:
+def offsets_of(key: str, record: StepRecord) -> Collection[int]:
     """Return the events that a record is about. Its key has the offset of one, and perhaps a step."""
     if record.detail:
         together: list[int] = msgspec.msgpack.decode(record.detail)
@@ -36,7 +36,7 @@ async def forget_lost(journal: Journal, owner: Ownership, cursor: Cursor, end: i
         kept = [offset for offset in offsets if offset < end]
         if len(kept) < len(offsets):
             rest = Put(
-                f"{journal.prefix}{max(kept, default=0):016}", encode(Record("event", b"", encode(kept)))
+                f"{journal.prefix}{max(kept, default=0):016}", encode(StepRecord("event", b"", encode(kept)))
             )
             await owner.commit(Commit((rest,) if kept else (), (key,)))
     journal.keys.clear()

@@ -31,9 +31,9 @@ __all__ = [
     "Journal",
     "Owner",
     "Payloads",
-    "Record",
     "SelfRecording",
     "Step",
+    "StepRecord",
     "before_effect",
     "current_step",
     "must_record",
@@ -80,7 +80,7 @@ class SelfRecording:
     __slots__ = ()
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class StepRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """A step that was committed."""
 
     name: str
@@ -104,7 +104,7 @@ class GlobalTransactions(Protocol):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-read_record: Callable[[bytes], Record] = record_decoder(Record, "a step of an execution")
+read_record: Callable[[bytes], StepRecord] = record_decoder(StepRecord, "a step of an execution")
 
 
 class Journal:
@@ -131,16 +131,16 @@ class Journal:
         self._store = store
         self._lease = lease
         self._payloads = payloads
-        self._records: dict[str, tuple[Record, int]] | None = {} if new else None
-        self._added: dict[str, tuple[Record, int]] = {}  # A read that is in progress may miss these.
+        self._records: dict[str, tuple[StepRecord, int]] | None = {} if new else None
+        self._added: dict[str, tuple[StepRecord, int]] = {}  # A read that is in progress may miss these.
         self._reading = asyncio.Lock()
 
     @property
-    def records(self) -> Mapping[str, tuple[Record, int]] | None:
+    def records(self) -> Mapping[str, tuple[StepRecord, int]] | None:
         """What `read` returns, if it need not ask the Store."""
         return self._records
 
-    async def read(self) -> Mapping[str, tuple[Record, int]]:
+    async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
         """Return each record with its version, by key. The Store is read only once."""
         async with self._reading:
             if self._records is None:
@@ -154,7 +154,7 @@ class Journal:
                 self._records, self._added = self._added | records, {}
             return self._records
 
-    def add(self, key: str, record: Record) -> None:
+    def add(self, key: str, record: StepRecord) -> None:
         """Note that `record` was committed."""
         (self._added if self._records is None else self._records)[key] = (record, ABSENT)
 
@@ -166,7 +166,7 @@ class Journal:
         """Return what a commit that records `key` must demand: the node is the owner, and the first."""
         return _Conditions((*self.owner.checks, Check(key, ABSENT)), self.owner.fences)
 
-    async def put(self, key: str, record: Record) -> Put:
+    async def put(self, key: str, record: StepRecord) -> Put:
         """Return the write of a record, for a commit under `conditions(key)`."""
         kept = record
         if self._payloads is not None:
@@ -206,7 +206,7 @@ class Execution:
                 hint="call the same steps in the same order whenever the code runs for the same key or tick",
             )
         result = None if record is None else record.result
-        return Step(self.journal, key, record or Record(name), result, version)
+        return Step(self.journal, key, record or StepRecord(name), result, version)
 
     async def has_later_steps(self) -> bool:
         """Return whether the journal has a step that the code has not called in this run."""
@@ -231,7 +231,7 @@ class Step:
     __slots__ = ("_journal", "_key", "_record", "result", "version")
 
     def __init__(
-        self, journal: Journal, key: str, record: Record, result: bytes | None = None, version: int = 0
+        self, journal: Journal, key: str, record: StepRecord, result: bytes | None = None, version: int = 0
     ) -> None:
         self._journal = journal
         self._key = key
@@ -259,7 +259,7 @@ class Step:
 
     async def add_to(self, commit: Commit, result: bytes = b"", global_id: str = "") -> Commit:
         """Return `commit` with the record of the step."""
-        record = Record(self._record.name, result, self._record.detail, global_id)
+        record = StepRecord(self._record.name, result, self._record.detail, global_id)
         put = await self._journal.put(self._key, record)
         return msgspec.structs.replace(commit, puts=(*commit.puts, put))
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..errors import InvalidArgument, Outcome
-from ..kernel import Record
+from ..kernel import StepRecord
 from ..work.workflows import Head, Runs, Status
 from ..work.workflows.history import read_run
 from ..work.workflows.keys import Keys
@@ -92,7 +92,7 @@ async def record_run(runs: Runs, path: str) -> RecordedRun:
     )
 
 
-def _step(position: str, record: Record, result: bytes) -> RecordedStep:
+def _step(position: str, record: StepRecord, result: bytes) -> RecordedStep:
     detail = read_detail(record.detail)
     error = None if detail.cause is None else RecordedError(**msgspec.structs.asdict(detail.cause))
     return RecordedStep(
@@ -149,7 +149,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
     keys = (each.encrypt for each in app.workflows.values() if each.base == name and each.encrypt)
     seals = Seals(Keys(app.name), run.run, next(keys, None))
     records = {
-        step.position: Record(
+        step.position: StepRecord(
             step.name,
             seals.open(_encoded(step.result)),
             encode(

@@ -8,7 +8,7 @@ import pytest
 from coterie.cli.workflow_timeline import lines
 from coterie.errors import Outcome
 from coterie.gateway.admin.timeline import steps_of
-from coterie.kernel import Record
+from coterie.kernel import StepRecord
 from coterie.work.workflows import Head, Status
 from coterie.work.workflows.records import Cause, Detail, encode
 from coterie.work.workflows.replay import Replayed
@@ -22,12 +22,14 @@ def head(status: Status, **facts: object) -> Head:
     )  # type: ignore[arg-type]
 
 
-def record(name: str, at: float, took_s: float = 0.0, *, result: bytes = b"\xc0", **detail: object) -> Record:
-    return Record(name, result, encode(Detail(BEGAN + at, b"arguments", took_s=took_s, **detail)))  # type: ignore[arg-type]
+def record(
+    name: str, at: float, took_s: float = 0.0, *, result: bytes = b"\xc0", **detail: object
+) -> StepRecord:
+    return StepRecord(name, result, encode(Detail(BEGAN + at, b"arguments", took_s=took_s, **detail)))  # type: ignore[arg-type]
 
 
-def call(name: str, at: float, result: bytes) -> Record:
-    return Record(name, result, encode(Detail(BEGAN + at)))
+def call(name: str, at: float, result: bytes) -> StepRecord:
+    return StepRecord(name, result, encode(Detail(BEGAN + at)))
 
 
 def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:

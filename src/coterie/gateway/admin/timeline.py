@@ -8,7 +8,7 @@ from collections.abc import (
 
 import msgspec
 
-from ...kernel import Record
+from ...kernel import StepRecord
 from ...kernel.telemetry.logs import redact
 from ...work.workflows import Head, Status
 from ...work.workflows.records import UNDO, number_of, read_detail
@@ -55,7 +55,7 @@ class _Ends:
             self.add(branch.rpartition(".")[0], end)
 
 
-def steps_of(head: Head, records: Mapping[str, Record], replayed: Replayed, now: float) -> list[Step]:
+def steps_of(head: Head, records: Mapping[str, StepRecord], replayed: Replayed, now: float) -> list[Step]:
     """Return the steps of a run: those that were done, then those that were undone, then what is next."""
     ends = _Ends(head.began)
     steps: list[Step] = []
@@ -86,7 +86,7 @@ def steps_of(head: Head, records: Mapping[str, Record], replayed: Replayed, now:
     return steps
 
 
-def _recorded(position: str, record: Record, before: float, now: float) -> Step:
+def _recorded(position: str, record: StepRecord, before: float, now: float) -> Step:
     detail = read_detail(record.detail)
     step = Step(number=number_of(position), step=record.name, state="done", attempts=detail.attempts)
     step.began, step.took_s = detail.at - detail.took_s, detail.took_s

@@ -10,7 +10,7 @@ import msgspec
 
 from ...calls.resilience.stepping import within
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
-from ...kernel import Attempts, Record, read_all, read_record
+from ...kernel import Attempts, StepRecord, read_all, read_record
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from ...ports.wire import to_failure
 from .keys import path_in_index
@@ -136,7 +136,7 @@ async def _pages(store: Store, prefix: str) -> AsyncIterator[tuple[Entry, ...]]:
             await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
 
 
-async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, Record]]:
+async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
     """Return a run with its arguments and its result, and the records of its last turn by position."""
     payloads = runs.payloads(path)
     async for _ in Attempts(runs.entropy):
@@ -149,7 +149,7 @@ async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, Record]]:
     raise Conflict(f"the run {path} changed during each attempt to read it", hint="try again")
 
 
-async def _past_of(runs: Runs, head: Head) -> list[tuple[str, Record]]:
+async def _past_of(runs: Runs, head: Head) -> list[tuple[str, StepRecord]]:
     """Return the records of a run, or of its last turn, with their positions, in the order of its calls."""
     payloads = runs.payloads(head.path)
     if head.has_ended:
@@ -229,7 +229,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     puts = []
     for position, record in before:
         detail = msgspec.structs.replace(read_detail(record.detail), copied=True)
-        copy = Record(record.name, await payloads.keep(record.result), encode(detail))
+        copy = StepRecord(record.name, await payloads.keep(record.result), encode(detail))
         puts.append(Put(f"{prefix}{position}", encode(copy)))
     unchanged = (Check(runs.keys.head(to), version),)
     for first in range(0, len(puts), _MAX_COPIED):

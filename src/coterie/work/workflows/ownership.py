@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Overloaded, Unavailable
-from ...kernel import Journal, Record
+from ...kernel import Journal, StepRecord
 from ...ports.background import backoff_s
 from ...ports.store import Check, Commit, Fence, Put, Store, version_of
 from .body import Stuck
@@ -79,24 +79,24 @@ class OwnedRun:
         """The check that all writes of the run must pass: its head is unchanged."""
         return self.payloads.checks
 
-    async def read(self) -> Mapping[str, tuple[Record, int]]:
+    async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
         """Return the records of the run with their versions, by key."""
         known = self.journal.records
         return await self.answer(self.journal.read) if known is None else known
 
-    async def history(self) -> list[tuple[str, Record]]:
+    async def history(self) -> list[tuple[str, StepRecord]]:
         """Return the records of the body's calls and their undos, with their positions, in order."""
         skip = len(self.journal.prefix)
         return past_records({key[skip:]: record for key, (record, _) in (await self.read()).items()})
 
-    async def put(self, key: str, record: Record) -> Put:
+    async def put(self, key: str, record: StepRecord) -> Put:
         """Return the write of a record; raise `Stuck` if its result cannot be stored."""
         try:
             return await self.answer(partial(self.journal.put, key, record))
         except InvalidArgument as error:
             raise Stuck(f"the result of the step {record.name!r} cannot be stored: {error}") from error
 
-    async def write(self, key: str, record: Record) -> None:
+    async def write(self, key: str, record: StepRecord) -> None:
         """Write a record that no transaction competes for; raise `Lost` if this node is not the owner."""
         journal = self.journal
         put = (

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any, NoReturn, Protocol
 
 from ...errors import InvalidArgument, Outcome
-from ...kernel import Record
+from ...kernel import StepRecord
 from ...ports.codec import Codec
 from ...ports.wire import Failure
 from .body import PlayedBody, Returned, Stuck
@@ -79,15 +79,15 @@ class Player:
         self._errors = errors
         self._seals = seals
         self._undoing = undoing
-        self._unplayed: dict[str, Record] = {}
+        self._unplayed: dict[str, StepRecord] = {}
 
-    def load(self, records: Iterable[tuple[str, Record]]) -> None:
+    def load(self, records: Iterable[tuple[str, StepRecord]]) -> None:
         """Set the records to replay, with their positions."""
         self._unplayed = {position: record for position, record in records if not position.endswith(UNDO)}
 
     def act(
-        self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
-    ) -> Coro[Record]:
+        self, call: StepCall | SleepCall | WaitCall, record: StepRecord | None, *, unsure: bool
+    ) -> Coro[StepRecord]:
         """Execute a call and return its record. A sleep that already has a record may not be over yet."""
         raise NotImplementedError
 
@@ -153,7 +153,9 @@ class Player:
                 self.done.append(call)
         raise JournalOver
 
-    def _result(self, call: StepCall | SleepCall | WaitCall, record: Record) -> tuple[Any, Exception | None]:
+    def _result(
+        self, call: StepCall | SleepCall | WaitCall, record: StepRecord
+    ) -> tuple[Any, Exception | None]:
         """Return what the body gets from a call, given its record: always the same, whenever it runs."""
         detail = read_detail(record.detail)
         call.body.now = detail.at
@@ -235,7 +237,7 @@ class Player:
             "from a step, or be declared with @app.error"
         ) from error
 
-    def _check_same(self, call: StepCall | SleepCall | WaitCall, record: Record) -> None:
+    def _check_same(self, call: StepCall | SleepCall | WaitCall, record: StepRecord) -> None:
         """Raise `Stuck` if the record at a call's position belongs to a different call."""
         if record.name != call.name:
             then = f"was {record.name!r}"
@@ -248,7 +250,7 @@ class Player:
         raise self._diverged(f"step {number_of(call.position)} is {call.name!r} now, but {then} when it ran")
 
 
-def _decoded(call: StepCall | WaitCall, codec: Codec[Any], record: Record) -> Any:
+def _decoded(call: StepCall | WaitCall, codec: Codec[Any], record: StepRecord) -> Any:
     try:
         return codec.decode(record.result)
     except InvalidArgument as error:

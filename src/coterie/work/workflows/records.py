@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from ...errors import CorruptData, InvalidArgument, Outcome
-from ...kernel import Record
+from ...kernel import StepRecord
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import Principal
@@ -233,7 +233,7 @@ def clipped(text: str) -> str:
     return text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]}..."
 
 
-def past_records(records: Mapping[str, Record]) -> list[tuple[str, Record]]:
+def past_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
     """Return records with their positions, without those that only matter while their step is in progress."""
     return [each for each in sorted(records.items()) if "/" not in each[0] and not each[0].endswith(UNTIL)]
 
@@ -288,8 +288,8 @@ def read_head(value: bytes) -> Head:
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 """Returns the encoding of one of the records of this module."""
 read_detail: Callable[[bytes], Detail] = record_decoder(Detail, "a step of a workflow")
-read_past: Callable[[bytes], list[tuple[str, Record]]] = record_decoder(
-    list[tuple[str, Record]], "what a workflow has done"
+read_past: Callable[[bytes], list[tuple[str, StepRecord]]] = record_decoder(
+    list[tuple[str, StepRecord]], "what a workflow has done"
 )
 """Returns the records of a run that has ended, by position."""
 read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from ...errors import InvalidArgument
-from ...kernel import Record
+from ...kernel import StepRecord
 from .body import PlayedBody, Stuck
 from .payloads import Seals
 from .player import Continued, Errors, JournalOver, Player
@@ -40,8 +40,8 @@ class _Replay(Player):
         self._now = now
 
     async def act(
-        self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
-    ) -> Record:
+        self, call: StepCall | SleepCall | WaitCall, record: StepRecord | None, *, unsure: bool
+    ) -> StepRecord:
         """Return the record of a sleep that is over. Everything else is still to be done."""
         if record is not None and msgspec.msgpack.decode(record.result, type=float) <= self._now:
             return record
@@ -53,7 +53,7 @@ async def replay(
     workflows: Mapping[str, Workflow[..., Any]],
     errors: Errors,
     head: Head,
-    records: Mapping[str, Record],
+    records: Mapping[str, StepRecord],
     seals: Seals,
     *,
     now: float = math.inf,
@@ -99,7 +99,7 @@ async def replay(
     )
 
 
-def _missing(player: _Replay, records: Mapping[str, Record]) -> str:
+def _missing(player: _Replay, records: Mapping[str, StepRecord]) -> str:
     """Return what the run has done and the code does not do any more, or nothing."""
     try:
         player.check_replayed()

@@ -25,7 +25,7 @@ from ...errors import (
     RemoteError,
     outcome_of,
 )
-from ...kernel import GlobalTransactions, Record, SelfRecording, read_all
+from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import UNTRACED, Span
 from ...kernel.tenancy import tenant_prefix
@@ -215,7 +215,7 @@ class Run(OwnedRun, Player):
         self.done.clear()
         self.past_pivot = False
 
-    async def _concluded(self, record: Record) -> Record:
+    async def _concluded(self, record: StepRecord) -> StepRecord:
         """Return a record once all other databases in the step's transaction have committed too."""
         if self.session is not None and record.detail:
             self.session.load(read_detail(record.detail).seen)
@@ -244,12 +244,12 @@ class Run(OwnedRun, Player):
                 raise Stuck(f"the child run {child} is parked. Resume it, and then this one")
 
     def act(
-        self, call: StepCall | SleepCall | WaitCall, record: Record | None, *, unsure: bool
-    ) -> Coro[Record]:
+        self, call: StepCall | SleepCall | WaitCall, record: StepRecord | None, *, unsure: bool
+    ) -> Coro[StepRecord]:
         """Execute a step, sleep, or wait for a signal; return the record."""
         return self._do(call, unsure=unsure) if isinstance(call, StepCall) else self._wait(call, record)
 
-    async def _wait(self, call: SleepCall | WaitCall, record: Record | None) -> Record:
+    async def _wait(self, call: SleepCall | WaitCall, record: StepRecord | None) -> StepRecord:
         if record is None and self.answers:
             await self.store_answers()
         return await (
@@ -272,7 +272,7 @@ class Run(OwnedRun, Player):
 
     # One step.
 
-    async def _do(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> Record:
+    async def _do(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
         """Execute a step or its undo until it succeeds or runs out of attempts; return its record."""
         if self.answers:
             await self.store_answers()
@@ -303,7 +303,7 @@ class Run(OwnedRun, Player):
             self.journal.forget()  # The step may have been recorded, and only the answer was lost.
             if not await self._backs_off(call, failure, failed, undoes=undoes):
                 detail = self._detail(call, failed, began, self._cause(call, failure, unsure=unsure))
-                return await self._fail(call, Record(call.name, b"", detail))
+                return await self._fail(call, StepRecord(call.name, b"", detail))
 
     async def _backs_off(self, call: StepCall, failure: BaseException, failed: int, *, undoes: bool) -> bool:
         """Wait before the next attempt, or return False if there is none."""
@@ -321,13 +321,15 @@ class Run(OwnedRun, Player):
         await self.check_owned()  # Or the retry could follow another node's undo.
         return True
 
-    async def _attempt(self, call: StepCall, key: str, number: int, began: float, *, undoes: bool) -> Record:
+    async def _attempt(
+        self, call: StepCall, key: str, number: int, began: float, *, undoes: bool
+    ) -> StepRecord:
         node, function, name, timeout_s = self.node, call.function, call.name, call.timeout_s
         if undoes and call.undo:
             function, name, timeout_s = call.undo, f"undo {name}", None
         own = None
         if isinstance(function, SelfRecording):
-            own = Record(name, b"", self._detail(call, number, began))
+            own = StepRecord(name, b"", self._detail(call, number, began))
         until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         execution = StepExecution(self, key, key.removesuffix(UNDO), own)
         span, metadata = stepping(self._span, self.head, name, number)
@@ -358,14 +360,14 @@ class Run(OwnedRun, Player):
             except (*UNENCODABLE, InvalidArgument) as error:
                 raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
         if own is None:
-            record = Record(name, encoded, self._detail(call, number, began))
+            record = StepRecord(name, encoded, self._detail(call, number, began))
             await self.write(key, record)
         else:
             record = msgspec.structs.replace(own, result=encoded)
             self.journal.add(key, record)
         return record
 
-    async def _fail(self, call: StepCall, record: Record) -> Record:
+    async def _fail(self, call: StepCall, record: StepRecord) -> StepRecord:
         """Record that a step has failed, unless an unanswered transaction has committed after all."""
         await self.check_owned()  # Only the owner may cancel a child.
         await self.interrupted(call)

@@ -16,7 +16,7 @@ import msgspec
 
 from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration
-from ...kernel import Execution, Record, SelfRecording, Step
+from ...kernel import Execution, SelfRecording, Step, StepRecord
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
 from .records import FOREVER_S
@@ -168,7 +168,7 @@ class StepExecution(Execution):
     With `own`, the first change is the step itself, and its commit writes that record.
     """
 
-    def __init__(self, run: OwnedRun, key: str, step: str, own: Record | None = None) -> None:
+    def __init__(self, run: OwnedRun, key: str, step: str, own: StepRecord | None = None) -> None:
         Execution.__init__(self, run.journal, f"{key}/", None if own is None else Step(run.journal, key, own))
         self.run: OwnedRun = run
         self._of = step  # The key of the step, also in its undo.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 
-from ...kernel import Record
+from ...kernel import StepRecord
 from ...ports.background import cancel_and_wait
 from ...ports.store import Check, Commit, Put, version_of
 from .keys import joined
@@ -46,12 +46,12 @@ class Waits:
         self._open: dict[str, _Wait] = {}
         self._suspended: tuple[_Wait, ...] = ()
 
-    async def sleep(self, call: SleepCall, record: Record | None) -> Record:
+    async def sleep(self, call: SleepCall, record: StepRecord | None) -> StepRecord:
         """Record when a sleep ends, unless `record` already says so, and wait until then."""
         run = self._run
         if record is None:
             now, key = self._clock.time(), run.key_of(call)
-            record = Record(call.name, encode(now + call.seconds), encode(Detail(now)))
+            record = StepRecord(call.name, encode(now + call.seconds), encode(Detail(now)))
             if call.seconds > _SHORT_S and not run.gathers:  # One commit both records and suspends.
                 put, due = await run.put(key, record), now + call.seconds
                 await run.move(put, status=Status.DUE, due=due, owner="", takeovers=0, idle=True)
@@ -64,14 +64,16 @@ class Waits:
             await run.check_owned()
         return record
 
-    async def signal(self, call: WaitCall) -> Record:
+    async def signal(self, call: WaitCall) -> StepRecord:
         """Take the oldest signal of a kind from the mailbox, or wait until one arrives or time runs out."""
         run, key = self._run, self._run.key_of(call)
         until = self._clock.time() + (FOREVER_S if call.timeout_s is None else call.timeout_s)
         if (recorded := (await run.read()).get(key + UNTIL)) is not None:
             until = _time_in(recorded[0])
         elif call.timeout_s is not None:
-            await run.write(key + UNTIL, Record("until", encode(until), encode(Detail(self._clock.time()))))
+            await run.write(
+                key + UNTIL, StepRecord("until", encode(until), encode(Detail(self._clock.time())))
+            )
         while True:
             mail, unchanged = await self._mailbox()
             first = next((signal for signal in mail if signal[0] == call.signal.name), None)
@@ -85,7 +87,7 @@ class Waits:
                     run.session.load(dict(mail).get(SEEN, b"").decode())
                 value = run.payloads.open(first[1])
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
-            record = Record(call.name, value, encode(Detail(self._clock.time(), seen=run.seen)))
+            record = StepRecord(call.name, value, encode(Detail(self._clock.time(), seen=run.seen)))
             checks = (*run.journal.conditions(key).checks, unchanged)
             recording = Commit((await run.put(key, record),), (), checks)
             if await run.commit(joined(recording, taking)) is not None:
@@ -153,5 +155,5 @@ class Waits:
             raise Left
 
 
-def _time_in(record: Record) -> float:
+def _time_in(record: StepRecord) -> float:
     return msgspec.msgpack.decode(record.result, type=float)
