@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
+from ..kernel.settings.config import refuse_removed
 from .options import Group
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
@@ -71,6 +72,14 @@ _COMMANDS = {
 
 
 class _Lazy(Group):
+    def invoke(self, ctx: click.Context) -> object:
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            flag = error.option_name
+            refuse_removed(flag.removeprefix("--").replace("-", "_"), f"command line ({flag})")
+            raise
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
 

@@ -27,10 +27,24 @@ from .store_urls import main_url, split_urls
 if TYPE_CHECKING:
     from ..secrets import Secret
 
-__all__ = ["CONFIG_FILE", "MIN_AUDIT_S", "OPTIONS", "SOURCES", "NodeConfig", "Option", "Setting", "resolve"]
+__all__ = [
+    "CONFIG_FILE",
+    "MIN_AUDIT_S",
+    "OPTIONS",
+    "REMOVED",
+    "SOURCES",
+    "NodeConfig",
+    "Option",
+    "Setting",
+    "refuse_removed",
+    "resolve",
+]
 
 CONFIG_FILE = "coterie.toml"
 MIN_AUDIT_S = 30 * 86400
+
+REMOVED: dict[str, str] = {}
+"""The settings that no longer exist, each with what to use instead."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -329,6 +343,9 @@ def resolve(
     """
     path = (directory or Path()) / CONFIG_FILE
     file = _read_file(path)
+    for variable in environ:
+        if variable.startswith("COTERIE_"):
+            refuse_removed(variable.removeprefix("COTERIE_").lower(), f"environment ({variable})")
     defaults = NodeConfig()
     settings, secrets = [], {}
     for name, option in OPTIONS.items():
@@ -358,6 +375,13 @@ def resolve(
         raise InvalidConfiguration(
             f"{error.message} [{'; '.join(about)}]" if about else error.message, hint=error.hint
         ) from error
+
+
+def refuse_removed(key: str, source: str) -> None:
+    """Raise `InvalidConfiguration` if `key` sets, or says where to get, a setting that no longer exists."""
+    name = key if key in REMOVED else key.removesuffix("_file").removesuffix("_command")
+    if name in REMOVED:
+        raise InvalidConfiguration(f"the setting {name} was removed [{source}]", hint=REMOVED[name])
 
 
 def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path) -> Secret | None:
@@ -427,6 +451,7 @@ def _read_file(path: Path) -> Mapping[str, Any]:
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
     for key in content:
+        refuse_removed(key, str(path))
         if key not in {*OPTIONS, *_TABLES, *SOURCES}:
             near = most_similar(key, [*OPTIONS, *_TABLES, *SOURCES])
             raise InvalidConfiguration(

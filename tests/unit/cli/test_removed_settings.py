@@ -1,0 +1,38 @@
+"""A setting that no longer exists is refused wherever it is given, with what to use instead."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from coterie.cli.main import main
+from coterie.kernel.settings.config import OPTIONS, REMOVED
+
+
+@pytest.mark.parametrize("place", ["option", "variable", "variable for a file", "coterie.toml"])
+@pytest.mark.parametrize("name", REMOVED)
+def test_a_removed_setting_says_what_to_use_instead(
+    name: str, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    words = ["config", "shop:app", "--json"]
+    if place == "option":
+        source = f"--{name.replace('_', '-')}"
+        words += [source, "x"]
+    elif place == "coterie.toml":
+        source = place
+        Path(place).write_text(f'{name} = "x"')
+    else:
+        source = f"COTERIE_{name.upper()}{'' if place == 'variable' else '_FILE'}"
+        monkeypatch.setenv(source, "x")
+
+    with pytest.raises(SystemExit, match="2"):
+        main(words)
+
+    error = json.loads(capsys.readouterr().out)["error"]
+    assert f"{name} was removed" in error["message"]
+    assert source in error["message"]
+    assert error["hint"] == REMOVED[name]
+    assert name not in OPTIONS
