@@ -5,22 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
-import nats
-
 from coterie.engines import load
 from coterie.engines.memory.network import MemoryNetwork
-from coterie.engines.nats.config import NatsConfig
-from coterie.engines.nats.wire import NatsWire
-from coterie.engines.nats.wire_messages import VERSION, Close, Hello, decode, encode
 from coterie.engines.tcp import TcpWire
-from coterie.node import NodeConfig
-from coterie.node.engines import open_credentials, open_engine, open_wire
+from coterie.node.engines import open_engine
 from coterie.ports import Clock, Entropy, LogGuarantees, Store, StoreGuarantees, Wire
 from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -160,81 +153,6 @@ class TcpWires:
             await writer.wait_closed()
 
 
-class NatsWires:
-    """`WireFixture` of one cluster: each node has a connection of its own, to the next member."""
-
-    framed = True
-    free_address = "nats:0"
-
-    def __init__(self, url: str) -> None:
-        self.config = NatsConfig.from_url(url)
-        self.nodes: list[Wire] = []
-
-    @property
-    def wire(self) -> Wire:
-        return self.nodes[0]
-
-    async def connect(self) -> Wire:
-        servers = self.config.servers
-        first = len(self.nodes) % len(servers)
-        config = replace(self.config, servers=servers[first:] + servers[:first])
-        self.nodes.append(await NatsWire.open(config, SystemEntropy()))
-        return self.nodes[-1]
-
-    async def garble(self, address: str, data: bytes) -> None:
-        """Say nonsense in place of the hello, and behind one, which ends the session."""
-        client = await nats.connect(f"nats://{self.config.servers[0]}")
-        space = f"{self.config.prefix}.wire"
-        listener = f"{space}.at.{address.removeprefix('nats:')}"
-        inbox = await client.subscribe(f"{space}.to.stranger.1")
-        await client.publish(listener, data, f"{inbox.subject}.1")
-        assert isinstance(decode((await inbox.next_msg(timeout=300)).data).messages[0], Close)
-        hello = encode((1, 0, [Hello(VERSION, "a stranger")]))
-        await client.publish(listener, hello, f"{inbox.subject}.1")
-        welcome = await inbox.next_msg(timeout=300)
-        await client.publish(welcome.reply.rpartition(".")[0], data, f"{inbox.subject}.2")
-        while not isinstance(decode((await inbox.next_msg(timeout=300)).data).messages[0], Close):
-            pass
-        await client.close()
-
-
-def nats_wire(members: int) -> WireFactory:
-    @asynccontextmanager
-    async def factory(_directory: Path) -> AsyncIterator[WireFixture]:
-        wires = NatsWires(server_url("nats", members=members))
-        try:
-            await wires.connect()
-            yield wires
-        finally:
-            for wire in wires.nodes:
-                await wire.close()
-
-    return factory
-
-
-class TunnelWires(TcpWires):
-    """`WireFixture` of nodes that are all behind NAT."""
-
-    framed = False
-
-    def __init__(self) -> None:
-        super().__init__(lambda: "tunnel:0")
-        self.config = NodeConfig(tunnel=server_url("nats"), cluster_key="cluster1_" + "1" * 64)
-        self.nodes = []
-
-    async def connect(self) -> Wire:
-        credentials = open_credentials("shop", self.config, clock=SystemClock(), entropy=SystemEntropy())
-        self.nodes.append(await open_wire(self.config, entropy=SystemEntropy(), credentials=credentials))
-        return self.nodes[-1]
-
-
-@asynccontextmanager
-async def tunnel_wire(_directory: Path) -> AsyncIterator[WireFixture]:
-    async with _closing(TunnelWires()) as wires:
-        await wires.connect()
-        yield wires
-
-
 @asynccontextmanager
 async def tcp_wire(_directory: Path) -> AsyncIterator[WireFixture]:
     async with _closing(TcpWires(lambda: "127.0.0.1:0")) as wires:
@@ -300,9 +218,6 @@ WIRES: Mapping[str, WireFactory] = {
     "memory": memory_wire,
     "tcp": tcp_wire,
     "unix": unix_wire,
-    "nats": nats_wire(1),
-    "nats-cluster": nats_wire(3),
-    "nats-tunnel": tunnel_wire,
 }
 CLOCKS: Mapping[str, ClockFactory] = {"system": system_clock}
 ENTROPIES: Mapping[str, EntropyFactory] = {"system": system_entropy}
@@ -335,7 +250,6 @@ NOT_PROMISED: Mapping[str, frozenset[str]] = {
         }
     ),
     "rabbitmq-log": frozenset({"trimming_lets_go_of_the_oldest", "offsets_are_never_used_again"}),
-    "nats-tunnel-wire": frozenset({"malformed_bytes_harm_only_their_connection"}),
     "memory-wire": frozenset({"malformed_bytes_harm_only_their_connection"}),
 }
 """Which checks an engine's guarantees leave out: written down, so that no engine gets out of more."""

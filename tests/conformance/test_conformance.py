@@ -26,8 +26,6 @@ from coterie.testing.conformance import (
 from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 
 OTHERS = {
-    "nats-tunnel": "tcp",
-    "nats-cluster": "nats",
     "postgres-pooled": "postgres",
     "valkey": "redis",
     "rabbitmq": "rabbitmq",

@@ -19,24 +19,18 @@ Tell = Callable[..., None]
 
 
 def find_clusters(options: Mapping[str, Any], members: int | None) -> dict[str, lab.Cluster]:
-    """Return, for each of engine, store, log and wire that names one, the cluster to be started.
+    """Return, for each of engine, store and log that names one, the cluster to be started.
 
     Options that name the same engine share it. Raises `LabError` when its program is not installed, and
     `InvalidArgument` for a name that is none and for `members` that make no sense.
     """
     names = {
         option: value
-        for option in ("engine", "store", "log", "wire")
+        for option in ("engine", "store", "log")
         if (value := options.get(option)) and ":" not in value
     }
     clusters: dict[str, lab.Cluster] = {}
     for option, name in names.items():
-        carriers = [server for server, (engine, _) in SERVERS.items() if engine.open_wire]
-        if option == "wire" and name not in carriers:
-            raise InvalidArgument(
-                f"--wire is a URL, or the name of servers to start that carry calls, not {name!r}",
-                hint=f"there are {', '.join(carriers)}; without --wire nodes call each other directly",
-            )
         if name not in lab.ENGINES:
             raise InvalidArgument(
                 f"--{option} is a URL or the name of an engine to start, not {name!r}",
@@ -73,10 +67,7 @@ async def running(clusters: Mapping[str, lab.Cluster]) -> AsyncIterator[dict[str
     async with AsyncExitStack() as stack:
         for cluster in dict.fromkeys(clusters.values()):
             await stack.enter_async_context(cluster)
-        yield {
-            option: cluster.url if option == "wire" else cluster.engine_url
-            for option, cluster in clusters.items()
-        }
+        yield {option: cluster.engine_url for option, cluster in clusters.items()}
 
 
 async def keep(cluster: lab.Cluster, *, restart: bool, tell: Tell) -> None:

@@ -108,8 +108,6 @@ _ENGINE = (
         help="The engine for state, if not --engine. NAME=URL,URL: the databases of a split.",
     ),
     click.option("--log", metavar="URL", help="The engine for events, if another than --engine."),
-    click.option("--wire", metavar="URL", help="NATS servers that carry the calls between nodes."),
-    click.option("--tunnel", metavar="URL", help="NATS servers that carry connections to nodes behind NAT."),
     click.option("--edge", metavar="URL", help="Be an edge node of the centre at this wss:// URL."),
     click.option("--data", metavar="DIR", help="Where the embedded engine keeps its files."),
     click.option(

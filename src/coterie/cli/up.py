@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 __all__ = ["command"]
 
-_NAMING = ("engine", "store", "log", "wire")
+_NAMING = ("engine", "store", "log")
 """The options that may name an engine in place of a URL."""
 _OWN = ("advertise", "zone")
 """What each node gets by its environment."""
@@ -47,7 +47,6 @@ Urls = dict[str, Any]
         "coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports",
         "coterie up examples/shop.py --engine nats                 # starts three members of NATS as well",
         "coterie up examples/shop.py --engine postgres             # or another of: coterie lab list",
-        "coterie up examples/shop.py --engine nats --wire nats     # calls between nodes go over NATS, too",
         "coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console",
         "coterie up shop:app --json | jq -c 'select(.event == \"ready\")'",
     ),
@@ -83,7 +82,6 @@ def command(
 
     --engine, --store and --log take a URL or the name of an engine, such as etcd; coterie lab list has all.
     One that is named is started as well, empty, and ends with this command, with all that it holds.
-    --wire nats lets the same servers carry the calls between nodes, or starts some for that alone.
     """
     clusters = _clusters(options, members)
     app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})

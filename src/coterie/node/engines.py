@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..engines import engines_that_outlive, find_engine, load
+from ..engines.tcp import TcpWire, WireConfig
 from ..errors import InvalidConfiguration, Unsupported
 from ..events.topic import Topic
 from ..kernel import Block, Declarations, NodeConfig
@@ -24,7 +25,6 @@ from ..ports import (
     OpenEngine,
     OpenParticipant,
     OpenTopic,
-    OpenWire,
     Participant,
     Store,
     Wire,
@@ -63,7 +63,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
 
 def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Entropy) -> Credentials | None:
     """Return what the wire needs for mutual TLS: the host's certificate, or else one from the cluster key."""
-    if config.wire or config.tls == "mesh":
+    if config.tls == "mesh":
         return None
     directory = config.certificate_directory(app)
     peers, members = (each.replace(",", " ").split() for each in (config.tls_peers, config.tls_members))
@@ -83,28 +83,16 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
     return None
 
 
-async def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials | None = None) -> Wire:
-    """Open what carries the calls between nodes: sockets, or the servers that `config.wire` names."""
-    if not config.wire:
-        from ..engines.tcp import TcpWire, WireConfig
-
-        only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
-        key, mesh = "" if only_tls else config.cluster_key, config.tls == "mesh"
-        rotated = partial(config.versions, "cluster_key")
-        tunnels = None
-        if config.tunnel:
-            from ..engines.tcp.tunnel import Tunnels
-
-            carrier = find_engine(config.tunnel)
-            open_carrier = partial(load(carrier, carrier.open_wire), config.tunnel, entropy=entropy)
-            tunnels = Tunnels(open_carrier, carrier.name, entropy)
-        limits = WireConfig(
-            cluster_key=key, rotated_keys=rotated, credentials=credentials, tunnels=tunnels, mesh=mesh
-        )
-        return TcpWire(entropy=entropy, config=limits)
-    engine = find_engine(config.wire)
-    opener: OpenWire = load(engine, engine.open_wire)
-    return await opener(config.wire, entropy=entropy)
+def open_wire(config: NodeConfig, *, entropy: Entropy, credentials: Credentials | None = None) -> Wire:
+    """Return what carries the calls between nodes."""
+    only_tls = credentials is not None and (config.tls == "always" or not credentials.from_key)
+    wire_config = WireConfig(
+        cluster_key="" if only_tls else config.cluster_key,
+        rotated_keys=partial(config.versions, "cluster_key"),
+        credentials=credentials,
+        mesh=config.tls == "mesh",
+    )
+    return TcpWire(entropy=entropy, config=wire_config)
 
 
 async def open_served(

@@ -78,7 +78,7 @@ async def _open_ports(
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()
         credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
-        wire = await open_wire(config, entropy=entropy, credentials=credentials)
+        wire = open_wire(config, entropy=entropy, credentials=credentials)
         stack.push_async_callback(wire.close)
         build = partial(Ports, clock=clock, entropy=entropy, wire=wire, credentials=credentials)
     else:

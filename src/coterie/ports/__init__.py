@@ -4,7 +4,7 @@ Each port lies in a file of its own with everything that belongs to it.
 """
 
 from .clock import Clock
-from .engine import Engine, EngineDescriptor, OpenEngine, OpenTopic, OpenWire, mask_url
+from .engine import Engine, EngineDescriptor, OpenEngine, OpenTopic, mask_url
 from .entropy import Entropy
 from .guarantees import Consistency, Durability, Scope
 from .log import Log, LogGuarantees
@@ -25,7 +25,6 @@ __all__ = [
     "OpenEngine",
     "OpenParticipant",
     "OpenTopic",
-    "OpenWire",
     "Participant",
     "Queue",
     "Scope",

@@ -14,7 +14,7 @@ from .external import ExternalTopic
 from .log import Log, LogGuarantees
 from .queue import Queue
 from .store import Store, StoreGuarantees
-from .wire import Wire, WireGuarantees
+from .wire import WireGuarantees
 
 __all__ = [
     "Engine",
@@ -22,7 +22,6 @@ __all__ = [
     "Guarantees",
     "OpenEngine",
     "OpenTopic",
-    "OpenWire",
     "RotatingUrl",
     "mask_url",
 ]
@@ -104,14 +103,6 @@ class OpenTopic(Protocol):
         ...
 
 
-class OpenWire(Protocol):
-    """The function that opens an engine's wire."""
-
-    async def __call__(self, url: str, *, entropy: Entropy) -> Wire:
-        """Open the wire at `url`. Raises the same errors as `OpenEngine`."""
-        ...
-
-
 Guarantees = tuple[StoreGuarantees | LogGuarantees | WireGuarantees, ...]
 """What each port of an engine guarantees, in one configuration."""
 
@@ -133,8 +124,6 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Reference to a function like `open` that opens data of an earlier format, only to read it.
 
     It returns None if there is no such data. Empty if the engine has had one format."""
-    open_wire: str = ""
-    """Reference to the function that opens its wire, an `OpenWire`; empty if it carries no calls."""
     open_participant: str = ""
     """Reference to the function that opens a database of this kind which is not the engine of the app, but
     commits together with it: an `OpenParticipant`. Empty if there is none."""

@@ -188,8 +188,8 @@ class Wire(Protocol):
     async def listen(self, address: str, handlers: Handlers) -> Listener:
         """Answer calls at `address`, whose form depends on the wire.
 
-        Over sockets it is `host:port` (port 0 for any free one) or `unix:/path`, over NATS `nats:NAME`
-        (`nats:0` for any free name), in memory `memory:NAME` (`memory:0`).
+        Over sockets it is `host:port` (port 0 for any free one) or `unix:/path`, in memory
+        `memory:NAME` (`memory:0` for any free name).
 
         Raises `InvalidConfiguration` if the address is invalid for this wire, is in use, or may not be
         bound: over sockets, anything beyond loopback needs mutual TLS or a cluster key.

@@ -76,7 +76,7 @@ class ExportBlock(Block):
     def status(self) -> Mapping[str, Any]:
         app, config = self.runtime.app, self.runtime.config
         status = {name: " and ".join(each.versions) for name, each in app.declared(Export).items()}
-        if status and not self._isolated and (config.cluster_key or config.wire):
+        if status and not self._isolated and config.cluster_key:
             status["warning"] = _NOT_ISOLATED
         return status
 

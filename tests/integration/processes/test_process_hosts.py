@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -13,7 +12,7 @@ from pathlib import Path
 import pytest
 from process_harness import SAMPLE, Coterie, command, eventually
 
-from coterie.testing.lab import find, linux
+from coterie.testing.lab import linux
 from coterie.testing.lab.namespaces import Namespaces, find_obstacle
 
 pytestmark = pytest.mark.slow("src/coterie/membership", "src/coterie/runtime", "src/coterie/node")
@@ -89,37 +88,6 @@ def test_a_node_that_others_cannot_reach_says_so_until_they_can(hosts: Hosts) ->
     hosts.add_address("a", "10.83.0.9/32")
     eventually(lambda: "cannot reach a " not in hosts.ask("b", "status"), "the warning goes away")
     assert wrong.stderr.count("cannot reach this node") == 1
-
-
-@pytest.mark.parametrize("option", ["--wire", "--tunnel"])
-def test_a_node_that_can_only_dial_out_is_called_over_nats(hosts: Hosts, option: str) -> None:
-    def listens() -> bool:
-        with hosts.on("c"), socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", 4222)) == 0
-
-    with hosts.on("a"):
-        rules = (
-            "table inet only_out { chain in { type filter hook input priority 0; tcp flags == syn drop; }; }"
-        )
-        subprocess.run(["nft", rules], check=True)
-    with hosts.on("c"):
-        server = subprocess.Popen([find("nats").path], stderr=subprocess.DEVNULL)
-    try:
-        eventually(listens, "NATS has started")
-        wire = (option, "nats://10.83.0.3:4222")
-        node = hosts.run("a", *wire, "--listen", "tunnel:0" if option == "--tunnel" else "0.0.0.0:7400")
-        node.wait_event("ready")
-        assert hosts.call("b", *wire) == node.pid
-        if option == "--tunnel":
-            direct = hosts.run("b", *wire, "--listen", "0.0.0.0:7400")
-            assert direct.wait_event("ready")["wire"] == "10.83.0.2:7400"
-            server.kill()  # The rest of the cluster does not need it.
-            assert hosts.call("a", *wire) == direct.pid
-            direct.kill()
-        node.kill()
-    finally:
-        server.kill()
-        server.wait()
 
 
 def test_a_frozen_node_that_was_replaced_exits_and_names_its_successor(hosts: Hosts) -> None:

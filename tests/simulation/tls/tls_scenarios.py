@@ -86,7 +86,7 @@ class Cluster:
             self.authority.issue_files(directory, app.name, name, time.time(), SystemEntropy())
         async with open_ports(self.engine) as ports, AsyncExitStack() as stack:
             credentials = open_credentials(app.name, config, clock=ports.clock, entropy=ports.entropy)
-            wire = await open_wire(config, entropy=ports.entropy, credentials=credentials)
+            wire = open_wire(config, entropy=ports.entropy, credentials=credentials)
             stack.push_async_callback(wire.close)
             yield config, replace(ports, wire=wire, credentials=credentials)
 

@@ -14,8 +14,8 @@ from coterie.kernel.settings.config import OPTIONS
 from coterie.node import NodeConfig, resolve
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
-CLUSTER = {"engine", "store", "log", "wire", "data", "cluster_key", "certificates", "tls"}
-CLUSTER |= {"tls_members", "tls_peers", "tunnel", "edge"}
+CLUSTER = {"engine", "store", "log", "data", "cluster_key", "certificates", "tls"}
+CLUSTER |= {"tls_members", "tls_peers", "edge"}
 TAKES = {
     "run": set(OPTIONS),
     "config list": set(OPTIONS),
@@ -77,16 +77,16 @@ EDGE = ("edge", "sync", "sync_every_s", "local_services")
 @pytest.mark.parametrize(
     "without",
     [
-        ("wire", *EDGE),
-        ("engine", "store", "log", "wire", "tunnel", "edge_maps"),
-        ("certificates", "ca", "tls", "tls_members", "tls_peers", "tunnel", *EDGE),
+        EDGE,
+        ("engine", "store", "log", "edge_maps"),
+        ("certificates", "ca", "tls", "tls_members", "tls_peers", *EDGE),
     ],
 )
 def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "log": "sqlite:///c.db",
-        "wire": "nats://d:4222", "certificates": "c", "ca": "c.ca", "tls": "always", "tls_peers": "*",
-        "tls_members": "m", "audit_s": 1e7, "tunnel": "nats://t:4222",
+        "certificates": "c", "ca": "c.ca", "tls": "always", "tls_peers": "*",
+        "tls_members": "m", "audit_s": 1e7,
         "listen": "127.0.0.1:1", "http": "off", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,
         "zone": "east", "weight": 2.0, "advertise": "host", "shutdown_delay_s": 1.0,

@@ -74,8 +74,6 @@ def test_a_wrong_file_is_explained(tmp_path: Path, content: str, message: str) -
         ({"listen": "h:99999"}, "listen must be"),
         ({"http": "unix:/x"}, "http must be"),
         ({"engine": "sqlite"}, "engine must be a URL"),
-        ({"wire": "nats"}, "wire must be the URL.*nats can carry calls"),
-        ({"wire": "redis://h"}, "wire must be the URL"),
         ({"name": "a b"}, "no space"),
         ({"lease_s": 0.01}, "lease_s must be between"),
         ({"gossip_s": 0.001}, "gossip_s must be between"),

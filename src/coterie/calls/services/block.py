@@ -163,9 +163,8 @@ class ServiceBlock(Block):
         handlers = msgspec.structs.replace(self.dispatcher.handlers(), datagram=runtime.datagram)
         if (guard := runtime.bindings.get(Export)) is not None:
             handlers = guard(handlers)
-        self._listener = await runtime.ports.wire.listen(runtime.config.wire_address, handlers)
-        bound = self._listener.address
-        runtime.address = bound if runtime.config.wire else advertised(bound, runtime.config.advertise)
+        self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
+        runtime.address = advertised(self._listener.address, runtime.config.advertise)
         runtime.services = tuple(sorted(services))
 
     async def _instance(self, spec: ServiceSpec) -> object:

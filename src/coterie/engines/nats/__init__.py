@@ -1,4 +1,4 @@
-"""The NATS engine, on JetStream: one server or a cluster. It also carries calls between nodes."""
+"""The NATS engine, on JetStream: one server or a cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ ENGINE = EngineDescriptor(
     open="coterie.engines.nats.engine:open_engine",
     open_earlier="coterie.engines.nats.earlier:open_earlier",
     open_topic="coterie.engines.nats.external:open_topic",
-    open_wire="coterie.engines.nats.wire:open_wire",
     rotates_login=True,
     guarantees="coterie.engines.nats.guarantees:CONFIGURATIONS",
     requirement="coterie[nats]",

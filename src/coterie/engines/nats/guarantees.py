@@ -8,9 +8,8 @@ from ...ports.engine import Guarantees
 from ...ports.guarantees import Consistency, Durability, Scope
 from ...ports.log import LogGuarantees
 from ...ports.store import StoreGuarantees
-from ...ports.wire import WireGuarantees
 
-__all__ = ["CONFIGURATIONS", "guarantees", "wire_guarantees"]
+__all__ = ["CONFIGURATIONS", "guarantees"]
 
 _NOT_SYNCED = (
     "Servers sync every two minutes by default: a power loss of all members takes the writes since.",
@@ -53,25 +52,8 @@ def guarantees(*, replicas: int, synced: bool) -> tuple[StoreGuarantees, LogGuar
     return store, log
 
 
-def wire_guarantees(
-    *, max_body_bytes: int = 16 * 1024 * 1024, encrypted: bool = False, authenticated: bool = False
-) -> WireGuarantees:
-    """Return what a wire promises that takes bodies of up to `max_body_bytes`."""
-    return WireGuarantees(
-        engine="nats",
-        scope=Scope.NETWORK,
-        max_body_bytes=max_body_bytes,
-        encrypted=encrypted,
-        authenticated=authenticated,
-        notes=(
-            "Each call goes through a NATS server.",
-            "Any client that the servers let publish to prefix.wire.> can act as a node.",
-        ),
-    )
-
-
 CONFIGURATIONS: Mapping[str, Guarantees] = {
-    configuration: (*guarantees(replicas=replicas, synced=synced), wire_guarantees())
+    configuration: guarantees(replicas=replicas, synced=synced)
     for configuration, replicas, synced in (
         ("with three replicas that sync always", 3, True),
         ("with one server that syncs always", 1, True),

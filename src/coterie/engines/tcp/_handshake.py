@@ -82,7 +82,7 @@ class CallerHandshake:
         if not shared:
             raise PermissionDenied(
                 "the peer does not know the cluster key, or relays the connection",
-                hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a tunnel, set COTERIE_TLS=always",
+                hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a proxy, set COTERIE_TLS=always",
             )
         return Proof(_prove(shared[0], "caller", *bound))
 

@@ -187,12 +187,8 @@ class TcpChannel(CallChannel[CallingConnection]):
             try:
                 if where.path:
                     _, connection = await self._loop.create_unix_connection(protocol, where.path)
-                elif not where.tunnel:
-                    _, connection = await self._loop.create_connection(protocol, where.host, where.port)
-                elif config.tunnels is not None:
-                    _, connection = await config.tunnels.dial(protocol, where.tunnel)
                 else:
-                    raise Unavailable("it is behind a tunnel: give its --tunnel to all nodes and callers")
+                    _, connection = await self._loop.create_connection(protocol, where.host, where.port)
                 await connection.ready
             except BaseException:
                 for each in made:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,13 +12,8 @@ from ...errors import InvalidConfiguration
 from ...ports.tls import Credentials
 from ..common.connection import CallLimits
 
-if TYPE_CHECKING:
-    from .tunnel import Tunnels
+__all__ = ["Address", "WireConfig"]
 
-__all__ = ["TUNNEL_DOMAIN", "Address", "WireConfig"]
-
-TUNNEL_DOMAIN = ".tunnel.invalid"
-"""Ends the host name of a node behind a tunnel. To older nodes, it is a name that never resolves."""
 _MOST = {"max_connections": 1 << 20, "max_handshakes": 1 << 20}
 
 
@@ -33,8 +27,6 @@ class WireConfig(CallLimits):
     """Returns the keys that are valid now in place of `cluster_key`, if that can change."""
     credentials: Credentials | None = None
     """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
-    tunnels: Tunnels | None = None
-    """For listening at `tunnel:0`, and for calling nodes that do. The wire closes it."""
     mesh: bool = False
     """Whether proxies encrypt and authenticate the traffic, so that the key alone suffices between hosts."""
     max_connections: int = 1024
@@ -57,10 +49,6 @@ class WireConfig(CallLimits):
         self._check_seconds("hello_timeout_s", "keepalive_s", "stall_s", "longest_backoff_s")
         if not 1 <= self.write_buffer_bytes <= self.max_unread_bytes:
             raise InvalidConfiguration("write_buffer_bytes must be at least 1 and at most max_unread_bytes")
-        if self.tunnels is not None and self.credentials is None:
-            raise InvalidConfiguration(
-                "a tunnel needs mutual TLS", hint="set a cluster key or certificates, and not tls=mesh"
-            )
         if self.cluster_key and len(self.cluster_key) < 16:
             raise InvalidConfiguration("cluster_key must have at least 16 characters")
 
@@ -105,13 +93,6 @@ class Address(msgspec.Struct, frozen=True):
         if self.path:
             return f"unix:{self.path}"
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-    @property
-    def tunnel(self) -> str:
-        """The name of a listener behind a tunnel, "0" for any free one, or else empty."""
-        if self.host.endswith(TUNNEL_DOMAIN):
-            return self.host.removesuffix(TUNNEL_DOMAIN)
-        return "0" if (self.host, self.port) == ("tunnel", 0) else ""
 
     @property
     def loopback(self) -> bool:

@@ -6,7 +6,6 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Iterable
-from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -136,17 +135,15 @@ class TcpListener(CallListener[AcceptedConnection]):
         """The connections that are in their handshake, by host, oldest first."""
         self.drained: bool = False
         """Whether a drain has ended: from then on new connections are refused."""
-        self.on_close: AsyncExitStack = AsyncExitStack()
-        """Closed after the connections."""
         self._address: Address | None = None
         self._server: asyncio.Server | None = None
         self._descriptors: list[int] = []
         self._repeats = Repeats(_REASONS_A_MINUTE)
 
-    def serve(self, server: asyncio.Server | None, address: Address) -> None:
+    def serve(self, server: asyncio.Server, address: Address) -> None:
         self._server = server
         self._address = address
-        self._descriptors = [each.fileno() for each in server.sockets] if server else []
+        self._descriptors = [each.fileno() for each in server.sockets]
         for descriptor in self._descriptors:
             keep_from_children(descriptor)
 
@@ -210,6 +207,5 @@ class TcpListener(CallListener[AcceptedConnection]):
         lost = [connection.closed for connection in self.connections]
         await self.close_connections()
         await asyncio.gather(*lost)
-        await self.on_close.aclose()
         if self._address is not None and self._address.path:
             Path(self._address.path).unlink(missing_ok=True)

@@ -12,7 +12,7 @@ from ...ports.guarantees import Scope
 from ...ports.wire import Handlers, WireGuarantees
 from ..common.steps import Steps
 from .channel import TcpChannel
-from .config import TUNNEL_DOMAIN, Address, WireConfig
+from .config import Address, WireConfig
 from .listener import AcceptedConnection, TcpListener
 
 __all__ = ["TcpWire"]
@@ -52,12 +52,8 @@ class TcpWire:
         def protocol() -> AcceptedConnection:
             return AcceptedConnection(listener, self._entropy.secret(16))
 
-        server = None
         try:
-            if where.tunnel and self._config.tunnels is not None:
-                name = await self._config.tunnels.listen(protocol, where.tunnel, listener.on_close)
-                where = Address(name + TUNNEL_DOMAIN, 0)
-            elif where.path:
+            if where.path:
                 await self._remove_stale(where)
                 server = await self._loop.create_unix_server(protocol, where.path, start_serving=False)
                 Path(where.path).chmod(0o600)  # Before anybody can connect.
@@ -111,8 +107,6 @@ class TcpWire:
             await listener.close()
         self._channels.clear()
         self._listeners.clear()
-        if self._config.tunnels is not None:
-            await self._config.tunnels.close()
         await self._steps.close()
 
 

@@ -61,8 +61,7 @@ class Reachability:
             return
         if problem:
             _log.warning(
-                "other nodes cannot reach this node at %s: %s. Check --listen, --advertise and the firewall; "
-                "behind NAT, use --tunnel",
+                "other nodes cannot reach this node at %s: %s. Check --listen, --advertise and the firewall",
                 me.address,
                 problem,
             )

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from ...engines import DEFAULT_URL, all_engines, find_engine
+from ...engines import DEFAULT_URL, find_engine
 from ...errors import InvalidConfiguration, most_similar
 from ...ports import mask_url
 from ...ports.engine import RotatingUrl
@@ -59,10 +59,6 @@ class NodeConfig:
     """The URL of the engine for state, when it is not `engine`; then `NAME=URL,URL` for each split."""
     log: str = field(default="", repr=False)
     """The URL of the engine for events, when it is not `engine`."""
-    wire: str = field(default="", repr=False)
-    """The URL of NATS servers that carry the calls between nodes; empty for straight from node to node."""
-    tunnel: str = field(default="", repr=False)
-    """The URL of NATS servers that carry connections to nodes behind NAT, which listen at `tunnel:0`."""
     listen: str = "127.0.0.1:0"
     """Where the node listens for other nodes: `host:port` (port 0 for any free one) or `unix:/path`."""
     advertise: str = ""
@@ -183,14 +179,14 @@ class NodeConfig:
     def _check_tls(self) -> None:
         if self.tls not in {"auto", "always", "mesh"}:
             raise InvalidConfiguration(f"tls must be auto, always or mesh, not {self.tls!r}")
-        if (self.wire or self.tls == "mesh") and (self.certificates or self.ca or self.tls == "always"):
+        if self.tls == "mesh" and (self.certificates or self.ca or self.tls == "always"):
             raise InvalidConfiguration(
-                "certificates, ca and tls=always have no effect together with wire or tls=mesh",
-                hint="remove one side; calls over NATS are encrypted with a natss:// URL",
+                "certificates, ca and tls=always have no effect together with tls=mesh",
+                hint="remove one side",
             )
-        if (self.wire or self.tls == "mesh") and (self.tls_members or self.tls_peers):
+        if self.tls == "mesh" and (self.tls_members or self.tls_peers):
             raise InvalidConfiguration(
-                "tls_members and tls_peers cannot be enforced together with wire or tls=mesh",
+                "tls_members and tls_peers cannot be enforced together with tls=mesh",
                 hint="remove one side; without certificates, every caller has full access",
             )
 
@@ -208,14 +204,8 @@ class NodeConfig:
             )
         if self.advertise:
             parse_advertise(self.advertise)
-            if self.listen.startswith(("unix:", "memory:", "tunnel:0")):
+            if self.listen.startswith(("unix:", "memory:")):
                 raise InvalidConfiguration("advertise only applies to nodes that listen on a TCP port")
-        if self.listen == "tunnel:0" and not self.tunnel:
-            raise InvalidConfiguration(
-                "listen is tunnel:0, but there is no tunnel", hint="set --tunnel nats://..."
-            )
-        if self.tunnel and self.wire:
-            raise InvalidConfiguration("tunnel has no effect together with wire", hint="keep one")
         if not 0 <= self.drain_s <= 86400:
             raise InvalidConfiguration(f"drain_s must be between 0 and 86400 seconds, not {self.drain_s}")
         if self.shutdown_delay_s and not 0 < self.shutdown_delay_s < self.drain_s:
@@ -237,13 +227,6 @@ class NodeConfig:
                     f"{name} must be a URL, not {mask_url(url)!r}",
                     hint="for instance sqlite:///.coterie/shop.db",
                 )
-        name, url = ("wire", self.wire) if self.wire else ("tunnel", self.tunnel)
-        if url and not ("://" in url and find_engine(url).open_wire):
-            carriers = ", ".join(engine.name for engine in all_engines() if engine.open_wire)
-            raise InvalidConfiguration(
-                f"{name} must be the URL of servers that carry calls, not {mask_url(url)!r}",
-                hint=f"{carriers} can carry calls; or leave it empty: nodes then call each other directly",
-            )
 
     def versions(self, name: str) -> tuple[str, ...]:
         """Return the values of a key or a token that are valid now. The node uses the first."""
@@ -276,11 +259,6 @@ class NodeConfig:
     def ca_file(self, app: str) -> Path:
         """Return where the CA's file is, or would be."""
         return Path(self.ca or Path(self.data, f"{app}.ca"))
-
-    @property
-    def wire_address(self) -> str:
-        """Where the node listens on its wire: at any free name where servers carry the calls."""
-        return f"{find_engine(self.wire).name}:0" if self.wire else self.listen
 
 
 def _check_address(name: str, address: str, *, off: bool) -> None:
@@ -322,7 +300,7 @@ _TABLES = ("policy", "admission", "gateway")
 """Of the file only; what stands in them is checked when a node starts."""
 
 _SECRETS = frozenset({"cluster_key", "edge_token", "http_token"})
-_URLS = ("engine", "store", "log", "wire", "tunnel")
+_URLS = ("engine", "store", "log")
 SOURCES = tuple(f"{name}_{kind}" for name in (*_URLS, *sorted(_SECRETS)) for kind in ("file", "command"))
 """Further keys of the file, and variables, that say where to get a setting that may hold a secret."""
 

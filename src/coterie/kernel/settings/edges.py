@@ -39,7 +39,7 @@ def check_edge(config: NodeConfig) -> None:
             "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
         )
     parse_sync(config.sync)
-    for name in ("engine", "store", "log", "wire", "tunnel", "edge_maps"):
+    for name in ("engine", "store", "log", "edge_maps"):
         if getattr(config, name):
             raise InvalidConfiguration(
                 f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"
