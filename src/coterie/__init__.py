@@ -35,7 +35,6 @@ from .errors import (
     PermissionDenied,
     RateLimited,
     RemoteError,
-    SplitApart,
     Unavailable,
 )
 from .events import Event, Sliding, Topic, Tumbling
@@ -61,7 +60,7 @@ from .state.crdt import (
     Text,
 )
 from .state.merged.maps import MergedMap
-from .state.strong import Database, Item, MapChange, Split, StrongMap, Transaction
+from .state.strong import Database, Item, MapChange, StrongMap, Transaction
 from .state.strong.caches import MapCache
 from .state.strong.counters import StrongCounter
 from .state.strong.indexes import Index
@@ -139,8 +138,6 @@ __all__ = [
     "Session",
     "Signal",
     "Sliding",
-    "Split",
-    "SplitApart",
     "SqlConnection",
     "StrongCounter",
     "StrongMap",

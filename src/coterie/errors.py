@@ -37,7 +37,6 @@ __all__ = [
     "ProtocolError",
     "RateLimited",
     "RemoteError",
-    "SplitApart",
     "TooLarge",
     "Unavailable",
     "Unsupported",
@@ -214,12 +213,6 @@ class TooLarge(InvalidArgument):
     """A key, value, frame or body is larger than its limit."""
 
     code = "too_large"
-
-
-class SplitApart(InvalidArgument):
-    """A transaction uses keys of split maps that may be in different databases."""
-
-    code = "split_apart"
 
 
 class InvalidConfiguration(CoterieError, ValueError):

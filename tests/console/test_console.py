@@ -466,15 +466,3 @@ def test_an_actor_is_found_and_its_reminder_is_cancelled(page: Page, shop: Shop)
     assert reminders()
     act(row(panel(page, "Actor"), "expire"), "Cancel")
     assert not reminders()
-
-
-def test_a_split_is_drained_and_rebalanced(page: Page, tmp_path: Path) -> None:
-    store = "--store=parcels=sqlite:///a.db,sqlite:///b.db"
-    with running_shop(tmp_path, 1, store) as shop:
-        page.goto(f"{shop.url()}/console/#state")
-        split = panel(page, "Split parcels")
-        for within, label, share in ((row(split, "a.db"), "Drain", 256), (split, "Rebalance", 128)):
-            act(within, label)
-            expect(row(split, "b.db").get_by_text(str(share), exact=True)).to_have_count(2)
-            [listed] = json.loads(shop.shell(f"coterie splits shop.py --json {store}"))
-            assert max(each["partitions"] for each in listed["databases"]) == share

@@ -112,7 +112,7 @@ def import_(
     COTERIE_SOURCE for the source, COTERIE_ENGINE for the engine.
     """
     app, config, _ = load(target, options)
-    if source in {config.engine, config.store_url}:
+    if source in {config.engine, config.store}:
         raise InvalidArgument("the source is the engine itself", hint="name another one with --engine URL")
 
     async def body() -> Difference:
@@ -165,7 +165,7 @@ def compare_(target: str, source: str, engine_only: bool, json_: bool, **options
     async def body() -> Difference:
         async with (
             _open(source, app.name, config) as data,
-            open_data(app.name, config, reading=True) as engine,
+            open_data(app.name, config) as engine,
         ):
             found = (
                 Difference() if _only_replica(data) else await compare(data, engine, _Progress("compared"))

@@ -190,8 +190,7 @@ def _require_local(config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if anything suggests that these nodes are part of a real cluster."""
     found = [name for name in ("advertise", "wire", "cluster_key", "certificates") if getattr(config, name)]
     addresses = [("listen", config.listen), ("http", config.http)]
-    shards = [("store", url) for urls in config.split_urls.values() for url in urls]
-    for name, url in (("engine", config.engine), ("store", config.store_url), ("log", config.log), *shards):
+    for name, url in (("engine", config.engine), ("store", config.store), ("log", config.log)):
         hosts = urlsplit(url).netloc.rpartition("@")[2].split(",")
         addresses += [
             (name, host if ":" in host.rpartition("]")[2] else f"{host}:0") for host in hosts if host

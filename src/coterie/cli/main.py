@@ -42,7 +42,6 @@ _COMMANDS = {
     "map": ("maps", "Read, write and watch the entries of a map."),
     "maps": ("replicas", "Show all maps, and how far their replicas agree."),
     "edges": ("edges", "Show the edge nodes: which are connected, and what they sync."),
-    "splits": ("splits", "Show and move the partitions of maps that span several databases."),
     "data": ("data", "Move the data of an app to another engine, or keep it in a file."),
     "rekey": ("rekey", "Re-encrypt stored values after a key rotation."),
     "locks": ("locks", "Show who holds and waits for locks, and who waits for whom."),

@@ -16,7 +16,6 @@ import click
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
 from ..kernel.settings.config import Setting, resolve
-from ..kernel.settings.store_urls import main_url
 from ..kernel.tenancy import as_tenant
 from ..node import App, Connection, NodeConfig, connect, load_app
 from ..ports import Store, mask_url
@@ -92,21 +91,9 @@ tenant: Callable[[F], F] = click.option("--tenant", metavar="NAME", help="Act on
 """`connected` applies it."""
 
 
-def _stores(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> str | None:
-    """Join all `--store` options into one setting. Of several main databases, the last one counts."""
-    main = [each for each in given if main_url(each)]
-    return " ".join(main[-1:] + [each for each in given if each not in main]) if given else None
-
-
 _ENGINE = (
     click.option("--engine", metavar="URL", help="The engine; by default sqlite:///.coterie/<app>.db."),
-    click.option(
-        "--store",
-        metavar="[NAME=]URL",
-        multiple=True,
-        callback=_stores,
-        help="The engine for state, if not --engine. NAME=URL,URL: the databases of a split.",
-    ),
+    click.option("--store", metavar="URL", help="The engine for state, if another than --engine."),
     click.option("--log", metavar="URL", help="The engine for events, if another than --engine."),
     click.option("--edge", metavar="URL", help="Be an edge node of the centre at this wss:// URL."),
     click.option("--data", metavar="DIR", help="Where the embedded engine keeps its files."),
@@ -267,7 +254,7 @@ def note_exposed(settings: list[Setting]) -> None:
 
 def place_of(app: App, config: NodeConfig) -> str:
     """Return the URL of the engine that keeps the app's state, without its secrets."""
-    return mask_url(config.store_url or config.engine_url(app.name))
+    return mask_url(config.store or config.engine_url(app.name))
 
 
 async def note_if_empty(store: Store, app: App, config: NodeConfig) -> None:

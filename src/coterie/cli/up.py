@@ -197,7 +197,7 @@ class Up:
     async def _run(self, urls: Urls, clusters: list[Cluster]) -> list[Child]:
         children = self._children(urls)
         config = dataclasses.replace(self._config, **urls)
-        url = config.store_url or config.engine_url(self._app.name)
+        url = config.store or config.engine_url(self._app.name)
         await _check_engine(self._app, url, len(children))
         title = f"{len(children)} nodes of {self._app.name} on {mask_url(url)}"
         if urls:

@@ -90,11 +90,6 @@ class TopicBlock(Block):
         views = runtime.app.declared(View).values()
         for view in views:
             view.tables.bind(runtime)
-            if view.into in runtime.bindings and runtime.bindings[view.into].shard_key:
-                raise Unsupported(
-                    f"the view {view.name!r} writes many keys in one commit, so its map cannot be split",
-                    hint="use a subscriber with a transaction instead",
-                )
         for topic, sender in sending.items():
             self._publishers[topic].sender = self._publishers[sender]
         if runtime.node:

@@ -48,8 +48,6 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """Only if the node has started without its engine: is set once the engine is open."""
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
-    shards: Mapping[str, Store] = {}
-    """Databases of split maps that are open already, by URL. The node opens the others itself."""
 
 
 class Runtime:

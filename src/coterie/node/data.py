@@ -20,17 +20,15 @@ from typing import Protocol
 from ..engines import find_engine, load
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
 from ..kernel import Block, NodeConfig, Retention
-from ..kernel.settings.store_urls import main_url
 from ..ports import Clock, Engine, Entropy, Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
 from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, check_new, differences
-from .engines import has_splits, open_engine, open_engines
+from .engines import open_engine, open_engines
 from .moved import Ends, Move, read_move, serve_moved, stays_behind, write_move
 from .moved_log import MovedLog, copied, original
-from .splits import open_flattened
 
 __all__ = ["Difference", "EngineData", "compare", "export_data", "import_data", "open_data"]
 
@@ -170,12 +168,12 @@ async def _records_of(log: Log, topic: str, partition: int) -> AsyncIterator[Sto
 
 @asynccontextmanager
 async def open_data(
-    app: str, config: NodeConfig, *, url: str = "", source: bool = False, reading: bool = False
+    app: str, config: NodeConfig, *, url: str = "", source: bool = False
 ) -> AsyncIterator[EngineData]:
     """Open the data of an app where `config` says, or at `url`. A `source` may have an earlier format."""
     if url:
-        config = replace(config, engine=main_url(url), store=url, log="")
-    name = mask_url(config.store_url or config.engine_url(app))
+        config = replace(config, engine=url, store="", log="")
+    name = mask_url(config.store or config.engine_url(app))
     async with AsyncExitStack() as stack:
         opened = await open_engines(
             app,
@@ -186,8 +184,6 @@ async def open_data(
             opener=_open_any_format if source else open_engine,
         )
         store = await serve_moved(opened.store, app) if source else opened.store
-        if (source or reading) and await has_splits(app, store):
-            store = await open_flattened(app, config, store, stack)
         yield EngineData(app, config, store, opened.log, name=name)
 
 

@@ -33,7 +33,6 @@ from ..ports import (
 from ..ports.external import ExternalTopic
 from ..ports.queue import Queue
 from ..state.strong import Database
-from ..state.strong.split import tables_prefix
 from .blocks import blocks_of
 from .moved import serve_moved
 from .moved_log import serve_moved_log
@@ -44,7 +43,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Opened",
     "check_guarantees",
-    "has_splits",
     "open_credentials",
     "open_databases",
     "open_engine",
@@ -131,19 +129,14 @@ async def open_engines(
         return opened[url]
 
     main = config.engine_url(app)
-    store = (await engine(config.store_url or main)).store
+    store = (await engine(config.store or main)).store
     log = (await engine(config.log or main)).log
     if store is None:
         raise Unsupported(
-            f"the engine {mask_url(config.store_url or main)!r} keeps no state",
+            f"the engine {mask_url(config.store or main)!r} keeps no state",
             hint="name one that does with --store URL",
         )
     return Opened(store, log, tuple(opened.values()))
-
-
-async def has_splits(app: str, store: Store) -> bool:
-    """Return whether some of the app's maps may be in other databases."""
-    return bool((await store.scan(tables_prefix(app), limit=1)).entries)
 
 
 def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[object, Participant]:

@@ -24,7 +24,6 @@ from ..ports.store import Batch, Change, Entry, Page, Watch
 from ..state.coordination.settings import Settings
 from ..state.merged.directories import replicas_directory
 from ..state.merged.journal import sync_directory
-from ..state.strong.split import tables_prefix
 from .engines import Opened
 
 __all__ = ["OfflineStart"]
@@ -38,7 +37,7 @@ class Saved(msgspec.Struct):
     store: StoreGuarantees
     log: LogGuarantees | None
     entries: dict[str, dict[str, Entry]]
-    """By prefix: configurations, revoked certificates, and the tables of splits."""
+    """By prefix: configurations, revoked certificates, and the key of sessions."""
 
 
 class OfflineStart:
@@ -55,11 +54,10 @@ class OfflineStart:
         self.connected: asyncio.Event = asyncio.Event()
         self.failure: CoterieError = Unavailable(f"no answer in {_WAIT_S:g} s")
         self.saved: Saved | None = None
-        self.tables: str = tables_prefix(app.name)
         self._connect = connect
-        self._url = mask_url(config.store_url or config.engine_url(app.name))
+        self._url = mask_url(config.store or config.engine_url(app.name))
         self._path = replicas_directory(app.name, config) / ".engine"
-        self._prefixes = [f"{app.name}/ca/trust/", self.tables]
+        self._prefixes = [f"{app.name}/ca/trust/"]
         self._prefixes += [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
         if "sessions" in app.features:
             self._prefixes.append(f"{app.name}/session-key")
@@ -169,11 +167,7 @@ class _LateStore(_Late):
         return None
 
     async def get(self, key: str) -> Any:
-        # Every commit to a split checks where its partition is, so an outdated table does no harm.
-        saved = self.saved(key) if key.startswith(self._start.tables) else None
-        return (
-            await self._call("get", key) if saved is None else next((e for e in saved if e.key == key), None)
-        )
+        return await self._call("get", key)
 
     async def scan(self, prefix: str, **options: Any) -> Any:
         saved = self.saved(prefix)

@@ -14,7 +14,6 @@ from .blocks import blocks_of_process
 from .engines import (
     Opened,
     check_guarantees,
-    has_splits,
     open_credentials,
     open_databases,
     open_served,
@@ -43,14 +42,7 @@ async def open_runtime(
     `Unavailable`, each of which says what to do.
     """
     async with AsyncExitStack() as stack:
-        split = "splits" in app.features or bool(config.split_urls)
-        given = ports is not None
         ports = await _open_ports(app, config, ports, stack, node=node)
-        split = split or (not given and await has_splits(app.name, ports.store))
-        if split and not config.edge:
-            from .splits import SplitBlock, with_splits
-
-            ports, blocks = await with_splits(app, config, ports, stack, node=node), (SplitBlock, *blocks)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(

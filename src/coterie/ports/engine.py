@@ -52,8 +52,6 @@ class RotatingUrl(str):
 
 def mask_url(text: str) -> str:
     """Return an engine's URL, or a text with one, without the passwords and tokens that it may hold."""
-    if "=" in text and len(parts := re.split(r"(?= [\w-]+=\w+://)", text)) > 1 and parts[0]:
-        return " ".join(mask_url(part.removeprefix(" ")) for part in parts)  # The URLs of several splits.
     masked = _LOGIN.sub(
         lambda login: f"{login[1]}{login[2]}:(secret)@" if login[3] else f"{login[1]}(secret)@", text
     )

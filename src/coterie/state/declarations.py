@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar, overload
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_function, checked_name
@@ -15,7 +15,6 @@ from .merged.maps import MergedMap
 from .strong.counters import StrongCounter
 from .strong.maps import StrongMap
 from .strong.scanning import Scanning, scans
-from .strong.split import Split
 from .strong.transactions import Transaction, Transactional
 from .strong.two_phase import Database
 
@@ -32,6 +31,13 @@ class _MapName:
 
     def __init__(self, name: str) -> None:
         self.name = name
+
+
+def _no_splits(what: str) -> InvalidConfiguration:
+    return InvalidConfiguration(
+        f"{what} cannot be used, because splits were removed",
+        hint="keep all strong maps in one database; topics and actors still shard",
+    )
 
 
 class StateDeclarations(Declarations):
@@ -54,7 +60,6 @@ class StateDeclarations(Declarations):
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
-        split: Split | None = None,
     ) -> StrongMap[V]: ...
     @overload
     def map(
@@ -81,7 +86,7 @@ class StateDeclarations(Declarations):
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
-        split: Split | None = None,
+        split: object = None,
     ) -> StrongMap[Any] | MergedMap[Any]:
         """Declare a map of values of type `tp`.
 
@@ -91,43 +96,32 @@ class StateDeclarations(Declarations):
         `durability` is the least that the engine must guarantee for its writes; a node does not start
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
         With `encrypt`, values are stored encrypted. With `per_tenant`, each tenant has its own entries.
-        With `split`, the entries are spread over the databases of that split.
         """
+        if split is not None:
+            raise _no_splits(f"split= of the map {name!r}")
         self.restrict("read", name, read)
         self.restrict("write", name, write)
         self.declare("map", _MapName(checked_name("a map", name)))
         if consistency != "strong":
-            from .merged.maps import MergedMap
-
             merged = MergedMap(
                 name, tp, consistency=consistency, replicas=replicas, encrypt=encrypt, per_tenant=per_tenant
             )
-            if split is not None or durability > Durability.POWER_LOSS:
+            if durability > Durability.POWER_LOSS:
                 raise InvalidConfiguration(
-                    f"split and durability do not apply to the {consistency} map {name!r}",
+                    f"durability does not apply to the {consistency} map {name!r}",
                     hint="replicas=N spreads it, and a write with write=2 survives the loss of a machine",
                 )
             self.features.update({"replication", "sessions"} if consistency == "causal" else {"replication"})
             return self.declare("map", merged)
         if replicas:
             raise InvalidConfiguration(f'replicas= of the map {name!r} needs consistency="eventual"')
-        mapping = StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
-        if split is not None and split not in self.declared(Split).values():
-            raise InvalidConfiguration(f"split must be a result of this app's app.split(...), not {split!r}")
-        self.declare("map", mapping)
-        if split is not None:
-            split.maps.append(name)
-        return mapping
+        return self.declare(
+            "map", StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
+        )
 
-    def split(self, name: str, *, until: str = "") -> Split:
-        """Declare a split: strong maps that `--store NAME=URL,URL` spreads over several databases.
-
-        The text of a key before the first `until` is its shard key; without `until`, the whole key is.
-        Entries with the same shard key stay together, in all maps of the split. A transaction with two shard
-        keys raises `SplitApart`, even on one database. `until` cannot change once the data is spread.
-        """
-        self.features.add("splits")
-        return self.declare("split", Split(name, until))
+    def split(self, name: str, *, until: str = "") -> NoReturn:
+        """Raise `InvalidConfiguration`: splits were removed."""
+        raise _no_splits(f"app.split({name!r})")
 
     def counter(
         self,
@@ -138,28 +132,13 @@ class StateDeclarations(Declarations):
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
-        split: Split | None = None,
     ) -> StrongCounter:
         """Declare exact counters by key, which any number of writers can add to without conflicts.
 
         They are stored in a strong map of this name, so the options are those of `map`.
         """
-        from .strong.counters import StrongCounter
-
-        if getattr(split, "until", "/") != "/":
-            raise InvalidConfiguration(
-                f"the counter {name!r} cannot be in {split!r}, which would spread the parts of one number",
-                hint='use a split with until="/"',
-            )
         deltas = self.map(
-            name,
-            str,
-            durability=durability,
-            read=read,
-            write=write,
-            encrypt=encrypt,
-            per_tenant=per_tenant,
-            split=split,
+            name, str, durability=durability, read=read, write=write, encrypt=encrypt, per_tenant=per_tenant
         )
         return self.declare("counter", StrongCounter(deltas))
 

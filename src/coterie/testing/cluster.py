@@ -40,9 +40,6 @@ class Cluster:
     `engine` is the URL of the engine that the nodes share, or `"sqlite"` for one in a temporary folder. By
     default it is the memory of the process, unless the app needs writes that outlive more than that.
 
-    `store` names the databases of splits, as in `"customers=memory://a,memory://b"`. By default a split
-    stays in the engine.
-
     `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback.
     """
 
@@ -53,7 +50,6 @@ class Cluster:
         nodes: int = 3,
         lease_s: float = 1.0,
         engine: str | None = None,
-        store: str = "",
         edge_maps: str = "",
     ) -> None:
         self.app = app
@@ -70,9 +66,6 @@ class Cluster:
         self._clock: Clock = SystemClock()
         self._entropy = SystemEntropy()
         self._url = engine
-        self.store_urls: str = store
-        """The databases of splits, for the nodes that start from now on."""
-        self._shards: dict[str, Store] = {}
         self._engine: Engine | None = None
         self._resources: AsyncExitStack = AsyncExitStack()
         self._call: Call = Call("cluster", {})
@@ -169,7 +162,6 @@ class Cluster:
         if self._engine is None or self._engine.store is None:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
         name = config.name
-        await self._open_shards()
         ports = Ports(
             clock=self._clock,
             entropy=self._entropy,
@@ -177,11 +169,8 @@ class Cluster:
             log=self._engine.log,
             wire=self.network.wire(name),
             engines=(self._engine,),
-            shards={url: self._store_of(name, store) for url, store in self._shards.items()},
         )
-        config = replace(
-            config, listen="memory:0", edge_maps=self._edge_maps, lease_s=self._lease_s, store=self.store_urls
-        )
+        config = replace(config, listen="memory:0", edge_maps=self._edge_maps, lease_s=self._lease_s)
         node = Node(self.app, config, ports=ports)
         token = CURRENT.set(self._call)  # `Node.start` makes its own node the current one.
         try:
@@ -194,16 +183,6 @@ class Cluster:
         self.nodes.append(node)
         self._lead()
         return node
-
-    async def _open_shards(self) -> None:
-        config = NodeConfig(store=self.store_urls)
-        if config.store_url:
-            raise InvalidConfiguration("store takes NAME=URL,URL", hint="the main database is engine=")
-        for url in (url for urls in config.split_urls.values() for url in urls if url not in self._shards):
-            engine = await open_engine(url, clock=self._clock, entropy=self._entropy)
-            self._resources.push_async_callback(engine.close)
-            if engine.store is not None:
-                self._shards[url] = engine.store
 
     def _store_of(self, name: str, store: Store) -> Store:
         """Return the Store that the node called `name` uses."""

@@ -7,14 +7,14 @@ from typing import Any, get_args
 
 import pytest
 from moments import MOMENTS, Fault, trial
-from money import ALL, Accounts, Robbed, app, purse, save, saving, saving_within
+from money import ALL, Accounts, Robbed, app, purse, saving, saving_within
 
 from coterie import Unavailable
 from coterie.engines.postgres.participant import PostgresParticipant
 from coterie.ports.store import ABSENT, Check
 from coterie.state.strong.transactions import Transaction
 from coterie.state.strong.two_phase import Coordinator, Decision
-from coterie.testing import Cluster, run_workflow
+from coterie.testing import run_workflow
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -34,13 +34,6 @@ async def test_a_workflow_saves_all_or_nothing_whichever_write_its_node_dies_at(
     expected = [0, 0]
     with pytest.raises(Robbed):
         await run_workflow(app, saving, 100, True, prepare=outside.reset, check=check)
-
-
-async def test_a_split_map_commits_together_with_other_databases(outside: Accounts) -> None:
-    async with Cluster(app, nodes=1, store="purse=memory://a,memory://b"):
-        await outside.reset()
-        assert await save(100) == await purse.get("ada") == 900
-        assert await outside.cents() == [50, 50]
 
 
 def moments() -> Iterator[tuple[int, bool]]:

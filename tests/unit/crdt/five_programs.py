@@ -31,14 +31,13 @@ class Checkout(Actor[Basket]):
     async def expire(self) -> None: self.state.items.clear()
 async def buy(user: str) -> int:
     return await app.client(Checkout).for_key(user).add("apple")
-# 4. Strong maps over two databases: --store customers=postgres://a/shop,postgres://b/shop
-customers = app.split("customers", until="/")
-orders = app.map("orders", str, split=customers)
-credit = app.map("credit", int, split=customers)
+# 4. Strong maps, changed together
+orders = app.map("orders", str)
+credit = app.map("credit", int)
 @app.transactional
 async def place(txn: Transaction, customer: str, order: str, price: int) -> None:
     txn.put(credit, customer, await txn.get(credit, customer, 0) - price)
-    txn.put(orders, f"{customer}/{order}", "new")  # beside the credit; with another customer's: `SplitApart`
+    txn.put(orders, f"{customer}/{order}", "new")
 # 5. A sensor: coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
 class Hour(Record):
     parts: Counter; hottest: Register[float]

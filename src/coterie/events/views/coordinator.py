@@ -149,9 +149,7 @@ class Coordinator:
             for table, prefix in ((view.into, ""), (self._tables.cells, view.own())):
                 async for keys in _batches(table, prefix, view.batch):
                     # Index records also need room in the commit.
-                    await in_batches(
-                        view.into, ((view.into.locate(key)[1], key) for key in keys), view.batch, copy
-                    )
+                    await in_batches(keys, view.batch, copy)
 
     async def _delete_versions(self, oldest: int) -> None:
         @Transactional

@@ -60,10 +60,6 @@ CHECKS: Mapping[str, Check] = {
         "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
         "them.",
     ),
-    "split_database": Check(
-        "critical", "state", "coterie splits TARGET",
-        "The app cannot use these entries. Those in the split's other databases are not affected.",
-    ),
     "replica_failing": Check(
         "critical", "maps", "coterie maps TARGET",
         "Its eventual and causal maps grow stale, and writes there may fail. Once you remove the cause, it "

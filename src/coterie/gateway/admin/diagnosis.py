@@ -25,7 +25,6 @@ from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
 from .indexes import IndexSummary
 from .replicas import Replication
-from .splits import SplitSummary
 from .text import counted, listed, span
 
 __all__ = ["LAG_S", "MAX_COUNTED", "Facts", "Finding", "diagnose", "finding"]
@@ -75,7 +74,6 @@ class Facts:
     parked: list[Head] = field(default_factory=list)
     transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
     indexes: list[IndexSummary] = field(default_factory=list)
-    splits: list[SplitSummary] = field(default_factory=list)
     dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
     """The group and the error of each, by topic."""
     groups: list[tuple[str, GroupFacts, int]] = field(default_factory=list)
@@ -290,14 +288,6 @@ def _transactions(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _splits(facts: Facts) -> Iterator[Finding]:
-    for split in facts.splits:
-        for each in split.databases:
-            if each.problem:
-                summary = f"The database {each.url or each.id} of the split {split.name}: {each.problem}"
-                yield finding("split_database", summary, split.name)
-
-
 def _edges(facts: Facts) -> Iterator[Finding]:
     for edge in facts.edges:
         if edge.problem:
@@ -360,7 +350,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_engine, _nodes, _deaths, _clocks, _versions, _security, _policies, _replicas, _edges),
-    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _splits, _indexes, _logs),
+    *(_locks, _jobs, _workflows, _topics, _actors, _transactions, _indexes, _logs),
 )
 
 

@@ -30,7 +30,6 @@ from .indexes import indexes
 from .logs import errors
 from .registry import query
 from .replicas import replication
-from .splits import splits
 
 __all__ = ["Diagnosis", "doctor", "gather"]
 
@@ -77,7 +76,6 @@ async def gather(runtime: Runtime) -> Facts:
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         read("indexes", _indexes(runtime, facts)),
-        read("splits", _splits(runtime, facts)),
         read("transactions", _transactions(runtime, facts)),
         *(read(f"the topic {name}", _topic(runtime, facts, topic)) for name, topic in topics.items()),
     )
@@ -121,10 +119,6 @@ async def _transactions(runtime: Runtime, facts: Facts) -> None:
 
 async def _indexes(runtime: Runtime, facts: Facts) -> None:
     facts.indexes = await indexes(runtime)
-
-
-async def _splits(runtime: Runtime, facts: Facts) -> None:
-    facts.splits = await splits(runtime)
 
 
 async def _topic(runtime: Runtime, facts: Facts, topic: Topic[Any]) -> None:

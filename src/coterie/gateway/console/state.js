@@ -21,7 +21,7 @@ import {
   table,
 } from "./widgets.js";
 
-/** @import { Locks, MapSummary, SplitSummary } from "coterie-api" */
+/** @import { Locks, MapSummary } from "coterie-api" */
 
 const PAGE = 50;
 const MAX_LOCKS = 200;
@@ -62,7 +62,6 @@ export function state() {
           : remark("Pick a map to see its entries."),
     ),
     indexPanel(),
-    live("splits", {}, { everyS: 3 }).data?.map(splitPanel),
   ];
 }
 
@@ -111,26 +110,6 @@ function lockPanel({ locks }) {
       ],
     ),
     footer(cli("locks")),
-  );
-}
-
-/** @param {SplitSummary} split */
-function splitPanel({ name, databases, to_move }) {
-  return panel(
-    `Split ${name}`,
-    { note: to_move > 0 && `${count(to_move, "partition", "partitions")} to move` },
-    table(databases, { key: ({ id, url }) => `${id} ${url}`, empty: "" }, [
-      ["Database", ({ id, url }) => [id, " ", faint(url)], "wrap"],
-      ["Partitions", ({ partitions }) => partitions, "numeric"],
-      ["Planned", ({ planned }) => planned, "numeric wide"],
-      ["State", ({ problem }) => problem || "ok", "wrap"],
-      [
-        "Actions",
-        ({ id, planned }) => planned > 0 && actionButton("Drain", "drain_database", { name, database: id }),
-        "controls",
-      ],
-    ]),
-    footer(actionButton("Rebalance", "rebalance_split", { name }), cli("splits")),
   );
 }
 

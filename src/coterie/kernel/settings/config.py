@@ -7,6 +7,7 @@ prints the outcome.
 from __future__ import annotations
 
 import codecs
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from functools import partial
@@ -22,7 +23,6 @@ from ...ports import mask_url
 from ...ports.engine import RotatingUrl
 from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
-from .store_urls import main_url, split_urls
 
 if TYPE_CHECKING:
     from ..secrets import Secret
@@ -40,6 +40,8 @@ __all__ = [
     "resolve",
 ]
 
+_SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=|,\s*(?:postgres|postgresql|sqlite)://")
+"""Finds `NAME=URL`, or a second database after a comma."""
 CONFIG_FILE = "coterie.toml"
 MIN_AUDIT_S = 30 * 86400
 
@@ -56,7 +58,7 @@ class NodeConfig:
     engine: str = field(default="", repr=False)
     """The URL of the engine; empty for SQLite in the data directory."""
     store: str = field(default="", repr=False)
-    """The URL of the engine for state, when it is not `engine`; then `NAME=URL,URL` for each split."""
+    """The URL of the engine for state, when it is not `engine`."""
     log: str = field(default="", repr=False)
     """The URL of the engine for events, when it is not `engine`."""
     listen: str = "127.0.0.1:0"
@@ -220,8 +222,12 @@ class NodeConfig:
             raise InvalidConfiguration(f"log_format must be text, color or json, not {self.log_format!r}")
 
     def _check_urls(self) -> None:
-        split_urls(self.store)
-        for name, url in {"engine": self.engine, "store": self.store_url, "log": self.log}.items():
+        if _SPLIT.search(self.store):
+            raise InvalidConfiguration(
+                "store names the databases of a split, but splits were removed",
+                hint="give store the URL of one database; topics and actors still shard",
+            )
+        for name, url in {"engine": self.engine, "store": self.store, "log": self.log}.items():
             if url and ":" not in url:
                 raise InvalidConfiguration(
                     f"{name} must be a URL, not {mask_url(url)!r}",
@@ -237,16 +243,6 @@ class NodeConfig:
         if self.edge:
             app = quote(self.edge_directory(app).name)
         return self.engine or DEFAULT_URL.format(data=quote(str(Path(self.data).absolute())), app=app)
-
-    @property
-    def store_url(self) -> str:
-        """The URL of the main database in `store`; empty if that is `engine`."""
-        return main_url(self.store)
-
-    @property
-    def split_urls(self) -> Mapping[str, tuple[str, ...]]:
-        """The URLs of the databases of each split in `store`, by its name."""
-        return split_urls(self.store)
 
     def edge_directory(self, app: str) -> Path:
         """Return where an edge keeps its maps. It shares no file with other nodes in the same folder."""
@@ -394,8 +390,7 @@ def _check_lines(versions: tuple[str, ...]) -> None:
 
 def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
     places = {(url.partition(":")[0], url.partition("@")[2] or url) for url in (first, versions[0])}
-    moved = len(places) > 1 or split_urls(first) != split_urls(versions[0])
-    if versions[0] != first and (moved or not find_engine(first).rotates_login):
+    if versions[0] != first and (len(places) > 1 or not find_engine(first).rotates_login):
         raise InvalidConfiguration("this change of the URL needs a restart of the node")
 
 

@@ -9,7 +9,6 @@ from .block import StateBlock
 from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
 from .maps import Item, MapBinding, MapChange, StrongMap
 from .scanning import Scanning, scans
-from .split import Split
 from .transactions import Transaction, Transactional, TransactionBinding
 from .two_phase import Database
 
@@ -21,7 +20,6 @@ __all__ = [
     "MapChange",
     "NeedsOwnCommit",
     "Scanning",
-    "Split",
     "StateBlock",
     "StrongMap",
     "Transaction",

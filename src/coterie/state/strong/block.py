@@ -18,7 +18,6 @@ from .catalog import Catalog
 from .maps import MapBinding, StrongMap
 from .observed import ObservedStore
 from .scanning import Scanning
-from .split import Split
 from .transactions import Transactional, TransactionBinding
 from .two_phase import Coordinator, Database
 
@@ -62,19 +61,14 @@ class StateBlock(Block):
         prefix = f"{runtime.app.name}/map/"
         self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
         store: Store = self._catalog.layout
-        if router := runtime.bindings.get(Split):
-            router.report_routes(self._catalog.layout)
         if operations.tracer or operations.observed("read") or operations.observed("commit"):
             store = ObservedStore(store, prefix, operations)
         for name, declared in runtime.app.declared(StrongMap).items():
-            own = f"{prefix}{name}/"
-            shard_key = router.shard_key if router and router.split_of(own) else None
             runtime.bindings[declared] = MapBinding(
                 store=store,
-                prefix=own,
+                prefix=f"{prefix}{name}/",
                 entropy=entropy,
                 operations=operations,
-                shard_key=shard_key,
                 indexed=bool(declared.indexes),
                 expiring=self._catalog.expiries,
             )

@@ -33,7 +33,7 @@ _BATCH = 56
 
 
 def _escaped(key: str) -> str:
-    head, slash, tail = key.partition("/")  # The head stays as it is: a split routes by it.
+    head, slash, tail = key.partition("/")
     return head + slash + tail.replace("%", "%25").replace("#", "%23")
 
 
@@ -46,7 +46,6 @@ class StrongCounter:
     def __init__(self, deltas: StrongMap[str]) -> None:
         self.name: str = deltas.name
         self._deltas = deltas  # As text, because a sum can exceed MessagePack's 64 bits.
-        deltas.until = "/"
 
     def __repr__(self) -> str:
         return f"StrongCounter({self.name!r})"

@@ -206,11 +206,11 @@ class Expiry:
     async def _sweep_page(self) -> bool:
         """Handle the earliest timers; return whether more may be due."""
         page, now = await self._store.scan(self._timers, limit=_PAGE), await self._now_ms()
-        due = [(self._entries + target(t), t) for t in page.entries if self._window(t).start <= now]
+        due = [timer for timer in page.entries if self._window(timer).start <= now]
 
         async def fire(at: int) -> bool:
             with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
-                await in_batches(self._mapping, due[at : at + 4 * _BATCH], _BATCH, partial(self._fire, now))
+                await in_batches(due[at : at + 4 * _BATCH], _BATCH, partial(self._fire, now))
                 return True
             return False
 

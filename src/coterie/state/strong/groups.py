@@ -30,7 +30,7 @@ _COMMITS_WITHOUT_CACHE = 16
 
 
 class NeedsOwnCommit(Exception):
-    """The transaction scans, or uses a fence, a split or another database. It must run outside the group."""
+    """The transaction scans, or uses a fence or another database. It must run outside the group."""
 
 
 class GroupMember(Transaction):

@@ -227,18 +227,18 @@ class IndexRecords(IndexKeys):
 
     async def _add(self, entries: Iterable[Entry], *, defer: bool = False) -> None:
         """Write the records of entries. With `defer`, those that cannot be decrypted become pending."""
-        puts: list[tuple[str, Put]] = []
+        puts: list[Put] = []
         for entry in entries:
             try:
                 for term in sorted(self._inspect(entry)[1]):
                     token = await self.token(self._scope(entry.key), term)
-                    puts.append((entry.key, self._record(entry.key, token)))
+                    puts.append(self._record(entry.key, token))
             except CorruptData:
                 if not defer:
                     raise
-                puts.append((entry.key, self.markers([entry.key])[0]))
+                puts.append(self.markers([entry.key])[0])
         size = self._store.guarantees.max_commit_keys
-        await in_batches(self._mapping, puts, size, lambda batch: self._store.commit(Commit(tuple(batch))))
+        await in_batches(puts, size, lambda batch: self._store.commit(Commit(tuple(batch))))
 
     async def catch_up(self, scope: str) -> None:
         """Index the entries that programs without this index have written."""

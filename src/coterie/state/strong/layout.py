@@ -1,19 +1,19 @@
-"""`Layout`: fences off processes that do not know yet that a map has been split or indexed.
+"""`Layout`: fences off processes that do not know yet that a map has been indexed.
 
 One key, `{app}/layout`, holds the tags of all maps. A process may trust its copy for the length of a lease
 (Gray and Cheriton, "Leases", 1989). Whoever adds a tag waits that long before relying on it.
 
 * A commit checks the version of that key, which also renews the lease.
-* Reads and writes of a single key skip the check, because engines have a fast path for them. So do writes to
-  a split, which go to another database, and all commits on an engine without `shared_checks`. If such an
-  operation ends after the lease, the process reads the layout again before it reports the result.
+* Writes of a single key skip the check, because engines have a fast path for them. So do all
+  commits on an engine without `shared_checks`. If such a write ends after the lease, the process reads the
+  layout again before it reports the result.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, TypeAlias
 
@@ -23,12 +23,10 @@ from msgspec.structs import replace
 from ...errors import Conflict, Fenced, Outcome, Unavailable
 from ...kernel import Attempts
 from ...ports import Clock, Entropy
-from ...ports.background import Background
 from ...ports.codec import record_decoder
 from ...ports.guarantees import Scope
 from ...ports.store import (
     ABSENT,
-    Batch,
     Check,
     Commit,
     Entry,
@@ -41,12 +39,10 @@ from ...ports.store import (
 )
 from .fencing import unapplied
 
-__all__ = ["INDEX", "SPLIT", "UNIQUE", "Layout", "Tags", "layout_key", "read_tags"]
+__all__ = ["INDEX", "UNIQUE", "Layout", "Tags", "layout_key", "read_tags"]
 
 Tags: TypeAlias = dict[str, list[str]]
 
-SPLIT = "split:"
-"""Starts the tag of a split map. The name of the split follows, up to the next colon."""
 INDEX = "index:"
 """Starts the tag of an index. Its id follows."""
 UNIQUE = ":unique"
@@ -75,8 +71,6 @@ class Layout:
         """Adapts each attempt of a commit to the tags, or raises. It is not called while there are none."""
         self.repair: Callable[[Commit], Awaitable[object]] | None = None
         """Called with a commit that may have been applied after the tags changed."""
-        self.routes: Mapping[str, str] = {}
-        """The tag of each map that this process treats as split, by prefix. Replace it; do not change it."""
         limits = store.guarantees
         self._room = limits.max_commit_keys if limits.shared_checks else 0
         """Commits with fewer keys than this can check the layout."""
@@ -84,15 +78,10 @@ class Layout:
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = self._store.grant
         self.renew: Callable[[int], Coroutine[Any, Any, None]] = self._store.renew
         self.revoke: Callable[[int], Coroutine[Any, Any, None]] = self._store.revoke
-        self._maps = f"{app}/map/"
-        self._splits: dict[str, str] = {}
-        """The tag of each split map, by the prefix of its keys."""
         self._lease_s = LEASE_S[self.guarantees.scope]
         self._now = clock.boottime
         self._renew_at = self._expires_at = -math.inf
         self._entropy = entropy
-        self._background: Background | None = None
-        self._watches: dict[_FencedWatch, None] = {}
 
     async def refresh(self) -> Check:
         """Read the tags, and return a check of the version that was read."""
@@ -102,8 +91,6 @@ class Layout:
         if began + self._lease_s >= self._expires_at or found.version > self.unchanged.version:
             if found != self.unchanged:
                 self.tags, self.unchanged = read_tags(entry.value) if entry else {}, found
-                pairs = ((name, tag) for name, tags in self.tags.items() for tag in tags)
-                self._splits = {f"{self._maps}{name}/": tag for name, tag in pairs if tag.startswith(SPLIT)}
             self._extend(began)
         return found
 
@@ -142,42 +129,11 @@ class Layout:
             await self._store.commit(Commit(checks=checks))
         raise Conflict("the layout of the maps keeps changing", hint="try again")
 
-    def _is_split(self, keys: Iterable[str], routes: Mapping[str, str]) -> bool:
-        """Return whether one of `keys` is split. Raise if `routes` send it to the wrong place."""
-        found = False
-        for key in keys:
-            prefix = key[: key.find("/", len(self._maps)) + 1]
-            if tag := self._splits.get(prefix):
-                if tag != routes.get(prefix):
-                    name, split = prefix[len(self._maps) : -1], tag.split(":")[1]
-                    raise Unavailable(
-                        f"the map {name!r} has joined the split {split!r} since this process started",
-                        hint=f"if this persists, restart it with --store {split}=URL,URL",
-                        outcome=Outcome.NOT_APPLIED,
-                    )
-                found = True
-        return found
-
-    async def _validate(self, key: str, routes: Mapping[str, str]) -> None:
-        """Raise unless a read that has just ended went to the right database."""
-        if self._now() >= self._expires_at and not any(
-            key.startswith(prefix) and routes.get(prefix) == tag for prefix, tag in self._splits.items()
-        ):
-            await unapplied(self.refresh())
-        self._is_split((key,), routes)
-
     async def get(self, key: str) -> Entry | None:
-        routes = self.routes
-        entry = await self._store.get(key)
-        if self._splits or self._now() >= self._expires_at:
-            await self._validate(key, routes)
-        return entry
+        return await self._store.get(key)
 
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
-        routes = self.routes
-        page = await self._store.scan(prefix, after=after, limit=limit)
-        await self._validate(prefix, routes)
-        return page
+        return await self._store.scan(prefix, after=after, limit=limit)
 
     async def commit(self, commit: Commit, attempts: Attempts | None = None) -> int:
         while True:
@@ -186,8 +142,7 @@ class Layout:
             seen, expires_at, began = self.unchanged, self._expires_at, self._now()
             sent = await self.amend(commit, self.tags) if self.tags and self.amend else commit
             writes = len(sent.puts) + len(sent.deletes)
-            is_split = self._splits and self._is_split(_keys(sent), self.routes)
-            if is_split or (writes < 2 and began < self._renew_at):
+            if writes < 2 and began < self._renew_at:
                 break
             if writes + len(sent.checks) + len(sent.fences) + len(sent.ranges) >= self._room:
                 if began < self._renew_at or await unapplied(self.refresh()) == seen:
@@ -231,76 +186,13 @@ class Layout:
             error.outcome = Outcome.UNKNOWN
             raise
         raise Unavailable(
-            "a map was split or indexed while this write was delayed",
+            "a map was indexed while this write was delayed",
             hint="read the entry to find out whether the write was applied",
             outcome=Outcome.UNKNOWN,
         )
 
     def watch(self, prefix: str) -> Watch:
-        if self._background is None:
-            self._background = Background(self._entropy.random, longest_pause_s=5.0)
-            self._background.run("following the layout of the maps", self._follow)
-        return _FencedWatch(self, prefix)
-
-    async def _follow(self) -> None:
-        """End the watches of maps that have been split. They would stay silent forever."""
-        async with self._store.watch(self.unchanged.key) as batches:
-            async for batch in batches:
-                if batch.changes:
-                    await self.refresh()
-                    for watch in list(self._watches):
-                        await watch.end_if_split()
+        return self._store.watch(prefix)
 
     async def close(self) -> None:
-        """Stop its own work. Whoever opened the engine closes it."""
-        self._watches.clear()
-        if self._background is not None:
-            await self._background.stop()
-
-
-def _keys(commit: Commit) -> list[str]:
-    keys = [put.key for put in commit.puts] + [check.key for check in commit.checks]
-    return [*keys, *commit.deletes, *(each.prefix for each in commit.ranges)]
-
-
-class _FencedWatch(Watch):
-    """Raises instead of reporting entries as deleted when they have moved to another database."""
-
-    def __init__(self, layout: Layout, prefix: str) -> None:
-        self._layout = layout
-        self._prefix = prefix
-        self._routes = layout.routes
-        self._inner = layout._store.watch(prefix)
-        self._batch: Batch | None = None
-        layout._watches[self] = None
-
-    async def __anext__(self) -> Batch:
-        try:
-            batch = await anext(self._inner) if self._batch is None else self._batch
-        except StopAsyncIteration:
-            self._check()
-            raise
-        self._batch = batch  # Kept in case the reader is cancelled below.
-        while batch.snapshot or any(change.value is None for change in batch.changes):
-            with suppress(Unavailable):  # A watch outlasts an outage of the engine.
-                await self._layout._validate(self._prefix, self._routes)
-                break
-            self._check()
-            if self not in self._layout._watches:
-                raise Unavailable("the watch was closed", outcome=Outcome.NOT_APPLIED)
-            await asyncio.sleep(self._layout._lease_s)
-        self._batch = None
-        return batch
-
-    def _check(self) -> None:
-        self._layout._is_split((self._prefix,), self._routes)
-
-    async def end_if_split(self) -> None:
-        try:
-            self._check()
-        except Unavailable:
-            await self.aclose()
-
-    async def aclose(self) -> None:
-        self._layout._watches.pop(self, None)
-        await self._inner.aclose()
+        """Do nothing. Whoever opened the engine closes it."""

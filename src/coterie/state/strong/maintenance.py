@@ -63,27 +63,17 @@ async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> 
 
 
 async def in_batches(
-    mapping: StrongMap[Any],
-    items: Iterable[tuple[str, T]],
-    size: int,
-    commit: Callable[[Sequence[T]], Awaitable[object]],
+    items: Sequence[T], size: int, commit: Callable[[Sequence[T]], Awaitable[object]]
 ) -> None:
-    """Pass up to `size` items at a time to `commit`, and fewer once the engine has refused that many.
-
-    Each item comes with the key in the Store that it belongs to. A batch stays within one shard.
-    """
-    shards: dict[str, list[T]] = {}
-    for stored, item in items:
-        shards.setdefault(mapping.shard_key(stored), []).append(item)
-    for shard in shards.values():
-        done = 0
-        while batch := shard[done : done + size]:
-            try:
-                await commit(batch)
-            except TooLarge:
-                if len(batch) == 1:
-                    raise
-                size = len(batch) // 2
-            else:
-                done += len(batch)
-            await asyncio.sleep(0)  # An embedded engine may answer without letting other tasks run.
+    """Pass up to `size` items at a time to `commit`, and fewer once the engine has refused that many."""
+    done = 0
+    while batch := items[done : done + size]:
+        try:
+            await commit(batch)
+        except TooLarge:
+            if len(batch) == 1:
+                raise
+            size = len(batch) // 2
+        else:
+            done += len(batch)
+        await asyncio.sleep(0)  # An embedded engine may answer without letting other tasks run.

@@ -54,8 +54,6 @@ class MapBinding(msgspec.Struct, frozen=True, kw_only=True):
     """What the keys of this map begin with in the store."""
     entropy: Entropy
     operations: Operations = msgspec.field(default_factory=Operations)
-    shard_key: Callable[[str, bool], str] | None = None
-    """Of a split map: returns the shard key of a key in the store, or with true, of a prefix."""
     indexed: bool = False
     """Whether writes have to maintain indexes. An edge node leaves that to the centre."""
     expiring: Container[object] = ()
@@ -86,8 +84,6 @@ class StrongMap(MapValues[V]):
         self.indexes: dict[str, Index[Any, V]] = {}
         self.consistency = Consistency.LINEARIZABLE
         self.durability = durability
-        self.until: str = ""
-        """Where its shard keys end if only the configuration splits it."""
         self._encode = self.codec.encode
         self._validate = self.codec.validate
         # The type alone shows that these are valid. Asking msgspec costs more than the rest of a put.
@@ -441,11 +437,6 @@ class StrongMap(MapValues[V]):
         if binding.operations.has_rules:
             binding.operations.authorize(action, self.name, key)
         return binding, binding.prefix + key
-
-    def shard_key(self, stored: str) -> str:
-        """Return what keys in the store must have in common to share a commit; empty unless it is split."""
-        binding: MapBinding = current().bindings[self]
-        return binding.shard_key(stored, False) if binding.shard_key else ""
 
     def locate_prefix(self, prefix: str) -> tuple[MapBinding, str]:
         """Return the same for the keys that start with `prefix`, which may be empty."""

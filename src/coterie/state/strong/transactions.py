@@ -45,7 +45,6 @@ from ..values import Item
 from .deadlines import check_ttl, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, unapplied
 from .maintenance import maintain
-from .split import apart
 from .two_phase import Coordinator, Database, Decision
 
 if TYPE_CHECKING:
@@ -115,7 +114,6 @@ class Transaction:
         "_puts",
         "_ranges",
         "_reads",
-        "_shard",
         "_store",
         "_unread",
     )
@@ -139,7 +137,6 @@ class Transaction:
         self._chores: tuple[Callable[[], Awaitable[None]], ...] = ()
         """What to do before the commit."""
         self._ended = False
-        self._shard = ""
 
     @overload
     async def get(self, mapping: StrongMap[V], key: str) -> V | None: ...
@@ -178,7 +175,7 @@ class Transaction:
         """
         self._check_own_commit()
         binding, start = mapping.locate_prefix(prefix)
-        self._check(mapping, binding, start, is_prefix=True)
+        self._check(mapping, binding, start)
         # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
         wanted = limit + len(self._deletes)
         while True:
@@ -309,17 +306,9 @@ class Transaction:
                 hint="await all that uses `txn` before the function returns",
             )
 
-    def _check(
-        self, mapping: StrongMap[Any], binding: MapBinding, stored: str, is_prefix: bool = False
-    ) -> None:
+    def _check(self, mapping: StrongMap[Any], binding: MapBinding, stored: str) -> None:
         if self._ended:
             self._check_open()
-        if binding.shard_key is not None:
-            self._check_own_commit()
-            shard = binding.shard_key(stored, is_prefix)
-            if self._shard not in {"", shard}:
-                raise apart(self._shard, shard)
-            self._shard = shard
         if binding.store is not self._store:
             raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
 

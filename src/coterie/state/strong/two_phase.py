@@ -42,7 +42,6 @@ from ...ports.background import Background, wait_at_most
 from ...ports.codec import record_decoder
 from ...ports.participant import Branch
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
-from .split import Split
 
 __all__ = ["Coordinator", "Database", "Decision", "GlobalTransaction", "prefix_of", "read_transaction"]
 
@@ -183,8 +182,6 @@ class Coordinator:
     ) -> None:
         """Let all databases prepare, and commit to the Store. If that fails, roll all of them back."""
         key, decided = self._prefix + id_, msgspec.structs.replace(record, commit=True)
-        if Split in self._runtime.bindings:
-            unchanged = Commit()  # With a key of a split, the revision would not be the record's version.
         try:
             checks = (Check(key, ABSENT), *unchanged.checks)  # Who has lost a race already need not prepare.
             begin = msgspec.structs.replace(unchanged, puts=(Put(key, _encode(record)),), checks=checks)

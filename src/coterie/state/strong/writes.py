@@ -139,13 +139,13 @@ async def put_many(
 
     if atomic and items:
         return await _in_one_commit(commit(list(items)))
-    located = sorted((mapping.locate(key, "write")[1], key) for key in items)
-    for value in items.values():
+    for key, value in items.items():
+        mapping.locate(key, "write")
         mapping.codec.validate(value)
     # An execution must take the same steps when it runs again, but how much fits a commit can change.
     size = mapping._binding().store.guarantees.max_commit_keys if current().execution is None else 1
     try:
-        return await in_batches(mapping, located, size, commit)
+        return await in_batches(sorted(items), size, commit)
     except CoterieError as error:
         if written:
             error.outcome = Outcome.UNKNOWN

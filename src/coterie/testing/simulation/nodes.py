@@ -47,8 +47,6 @@ class Watch:
     """Puts something between the app and its ports."""
     observers: Sequence[Observer] = ()
     blocks: Sequence[type[Block]] = ()
-    store: str = ""
-    """The setting `store`, which names the `shards` that `ports` adds."""
 
 
 _CLUSTER_KEY = "the hosts of one universe"
@@ -150,7 +148,7 @@ async def _run(engine: StandIn, app: App | str, config: NodeConfig, watch: Watch
         async with open_ports(None if config.edge else engine) as ports:
             node = Node(
                 loaded,
-                replace(config, store=watch.store),
+                config,
                 ports=watch.ports(ports),
                 observers=watch.observers,
                 blocks=watch.blocks,
@@ -180,7 +178,7 @@ async def connected(
         while True:
             caller = connect(
                 loaded,
-                config=replace(config, store=watch.store),
+                config=config,
                 ports=watch.ports(ports),
                 timeout_s=timeout_s,
                 observers=watch.observers,

@@ -7,7 +7,6 @@ shows which one it saw. The program never sees the numbers.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import groupby
 from typing import Any, TypeVar
 
 import msgspec
@@ -56,8 +55,6 @@ class Notebook:
 
     def __init__(self, app: str, clock: Callable[[], int], *, limit: int = 500_000) -> None:
         self.prefix: str = f"{app}/map/"
-        self.split: tuple[str, ...] = ()
-        """The prefixes of the maps that move between databases."""
         self.operations: list[Noted] = []
         """Reads and writes of single entries."""
         self.merged: list[Noted] = []
@@ -288,11 +285,8 @@ class Notebook:
             )
 
     def writes_of(self, key: str) -> dict[int, int]:
-        """Return `versions[key]` in order, without those that a move has given to an unchanged entry."""
-        known = sorted(self.versions[key].items())
-        if key.startswith(self.split):
-            return dict(next(run) for _, run in groupby(known, lambda pair: pair[1]))
-        return dict(known)
+        """Return `versions[key]` in order."""
+        return dict(sorted(self.versions[key].items()))
 
     def saw(self, entry: Entry) -> tuple[Entry, str]:
         """Return an entry without its number, and the text of its write."""
@@ -344,11 +338,11 @@ class Notebook:
                 pass  # The program has the version from elsewhere: then it is a write like any other.
         return self.begin(host, "put", name, label) if label is not None else self.begin(host, "delete", name)
 
-    def committed(self, parts: list[Noted], whole: Committed, revision: int, main_revision: int = 0) -> None:
-        """Note that a commit has happened. Maps that are not split get `main_revision`, if there is one."""
+    def committed(self, parts: list[Noted], whole: Committed, revision: int) -> None:
+        """Note that a commit has happened."""
         for key, number in whole.writes:
-            whole.versions[key] = revision if key.startswith(self.split) else main_revision or revision
-            self.learn(key, whole.versions[key], number)
+            whole.versions[key] = revision
+            self.learn(key, revision, number)
         versions = dict(whole.reads)
         for part in parts:
             if part.f == "get":

@@ -20,12 +20,10 @@ from ....ports.wire import Channel, Handlers, Listener, Request, Wire, WireGuara
 from .evidence import Call, FencedWrite, Seen
 from .notebook import TAG_BYTES, Notebook
 
-__all__ = ["MAIN_REVISIONS", "SERVED", "Gate", "RecordedStore", "RecordedWire", "recorded"]
+__all__ = ["SERVED", "Gate", "RecordedStore", "RecordedWire", "recorded"]
 
 SERVED: ContextVar[Call | None] = ContextVar("served", default=None)
 """The request that the running code answers."""
-MAIN_REVISIONS: ContextVar[list[int]] = ContextVar("main_revisions")
-"""Collects what the main database returns during a commit, if the app has splits."""
 _QUIET: ContextVar[bool] = ContextVar("coterie_quiet", default=False)
 """Whether the code runs for the check of a promise, on whatever host."""
 _HEADER = b"\x92\xcf"
@@ -134,16 +132,14 @@ class RecordedStore:
         book = self._notebook
         tagged, parts, whole = book.prepare(self._host, commit)
         whole.read(reads)
-        MAIN_REVISIONS.set(in_main := list[int]())
         try:
             revision = await self._inner.commit(tagged)
         except BaseException as error:
             book.not_committed(parts, whole, error)
             raise
-        main_revision = in_main[-1] if in_main else revision
-        book.committed(parts, whole, revision, main_revision)
+        book.committed(parts, whole, revision)
         if whole.writes and parts:
-            book.fenced += [FencedWrite(parts[0], fence, main_revision) for fence in commit.fences]
+            book.fenced += [FencedWrite(parts[0], fence, revision) for fence in commit.fences]
         return revision
 
     def watch(self, prefix: str) -> Watch:

@@ -39,7 +39,6 @@ from .record import write_down
 from .recording import Gate, recorded
 from .replicas import ReplicaLedger
 from .runs import SETTLE_S
-from .splits import Shards
 from .target import find_app
 from .upgrade import begin_with_old, upgrade
 from .watching import Holders, Journal, Schedules, recorders
@@ -102,11 +101,6 @@ class Stage:
         self.actors: ActorJudge = ActorJudge(store, self.notebook)
         if "actors" in app.features:
             store.follow(self.actors)
-        self.shards: Shards | None = None
-        if "splits" in app.features and not (trial.old or trial.weak):
-            self.shards = Shards(self)
-            for shard in self.shards.engines.values():
-                shard.memory.store.follow(self._changes)
 
     @property
     def changes(self) -> int:
@@ -117,7 +111,7 @@ class Stage:
         """Return what reports the operations of `host` to the notebook."""
         gate = self.gate if client else None
         ledgers = [self.replicas] if self.replicas else []
-        watch = Watch(
+        return Watch(
             lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
             [
                 *recorders(host, self.notebook, self._holders),
@@ -127,7 +121,6 @@ class Stage:
             ],
             [each.block() for each in ledgers],
         )
-        return self.shards.watch(watch) if self.shards else watch
 
 
 class _Changes(MemoryWatch):
@@ -169,8 +162,6 @@ async def _run(stage: Stage) -> dict[str, Any]:
     observer = PromiseChecker(stage)
     begin_with_old(stage, [client.name for client in clients])
     await stage.engine.start()
-    if stage.shards:
-        await stage.shards.start()
     await members.start()
     for client in clients:
         await world.start(client.name, client.main)
@@ -213,7 +204,6 @@ async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGe
     """Inject faults into the cluster, and those of the network into the clients as well."""
     world, trial = stage.world, stage.trial
     on = swarm(world.tape) if trial.faults is None else trial.faults
-    hosts = [*hosts, *(stage.shards.hosts if stage.shards else ())]
     near = tuple(name for name in on if name in NETWORK_FAULTS)
     async with AsyncExitStack() as stack:
         if on:
@@ -309,7 +299,6 @@ def _statistics(stage: Stage, clients: list[Client], observer: PromiseChecker) -
         "looks": observer.looks,
         "workflows": dict(observer.workflow_runs),
         "events": sum(len(each.offsets) for group in stage.events.effects.values() for each in group),
-        "moved": stage.shards.moved if stage.shards else 0,
         "messages": stage.actors.answers,
         "undrained": [name for name in stage.app.subscriptions if name not in stage.events.drains],
         "not_judged": [f"rate limit {name}" for name in not_judged(book)],
