@@ -1,4 +1,4 @@
-"""The mergeable types in memory, next to loro, pycrdt and a dict: `python -m benchmarks.crdt`.
+"""The mergeable types in memory, next to pycrdt and a dict: `python -m benchmarks.crdt`.
 
 A local operation includes encoding its delta, and a merge includes decoding and validating it. The dict only
 stores the value, so it is the raw limit. Coterie's sizes include the dot. pycrdt has no counter.
@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import loro
 import msgspec
 import pycrdt
 
@@ -32,35 +31,22 @@ Sides = tuple[Callable[[int], Any], Callable[[Any], object], Callable[[], bool]]
 @dataclass(frozen=True)
 class Workload:
     type: Any
-    container: str
     ours: Edit
-    loro: Edit
     pycrdt: Edit | None
-
-
-def _type(text: Any, n: int) -> None:
-    text.insert(n - n % 50 // 25 * 20, "x")  # The cursor jumps after every 25 characters.
 
 
 WORKLOADS = {
     "set": Workload(
         crdt.AddWinsSet[str],
-        "map",
         lambda held, n: held.add(f"sku-{n}"),
-        lambda held, n: held.insert(f"sku-{n}", True),
         lambda held, n: held.__setitem__(f"sku-{n}", True),
     ),
     "register": Workload(
         crdt.Register[int],
-        "map",
         lambda held, n: held.set(n),
-        lambda held, n: held.insert("v", n),
         lambda held, n: held.__setitem__("v", n),
     ),
-    "counter": Workload(
-        crdt.Counter, "counter", lambda held, _: held.add(), lambda held, _: held.increment(1), None
-    ),
-    "text": Workload(crdt.Text, "text", _type, _type, _type),
+    "counter": Workload(crdt.Counter, lambda held, _: held.add(), None),
 }
 
 
@@ -78,28 +64,13 @@ def _coterie(workload: Workload, initial: crdt.Entries = crdt.EMPTY) -> Sides:
         nonlocal there
         writer, number, changes = msgspec.msgpack.decode(data)
         there = there.apply(crdt.Delta.decode((writer, number), changes))
-        if workload.type is crdt.Text:
-            len(kind.view(there))  # Text defers the work until somebody reads it.
 
     return edit, merge, lambda: here == there
 
 
-def _loro(workload: Workload) -> Sides:
-    here, there = loro.LoroDoc(), loro.LoroDoc()  # type: ignore[no-untyped-call]
-    held = getattr(here, f"get_{workload.container}")("v")
-
-    def edit(n: int) -> bytes:
-        before = here.oplog_vv
-        workload.loro(held, n)
-        here.commit()
-        return here.export(loro.ExportMode.Updates(before))
-
-    return edit, there.import_, lambda: here.get_deep_value() == there.get_deep_value()
-
-
 def _pycrdt(workload: Workload) -> Sides:
     here, there = pycrdt.Doc[Any](), pycrdt.Doc[Any]()
-    held, copy = (doc.get("v", type=getattr(pycrdt, workload.container.title())) for doc in (here, there))
+    held, copy = (doc.get("v", type=pycrdt.Map) for doc in (here, there))
     updates: list[bytes] = []
     here.observe(lambda event: updates.append(event.update))
 
@@ -142,7 +113,7 @@ def run(quick: bool) -> list[Row]:
     )[1]
     rows = []
     for name, workload in WORKLOADS.items():
-        makers: dict[str, Callable[[Workload], Sides]] = {"loro": _loro, "coterie": _coterie}
+        makers: dict[str, Callable[[Workload], Sides]] = {"coterie": _coterie}
         if name == "set":
             makers["coterie, 100,000 elements"] = functools.partial(_coterie, initial=large)
         if workload.pycrdt:

@@ -56,8 +56,6 @@ from .state.crdt import (
     Record,
     Register,
     RemoveWinsSet,
-    Sequence,
-    Text,
 )
 from .state.merged.maps import MergedMap
 from .state.strong import Database, Item, MapChange, StrongMap, Transaction
@@ -134,14 +132,12 @@ __all__ = [
     "Retry",
     "Role",
     "Secret",
-    "Sequence",
     "Session",
     "Signal",
     "Sliding",
     "SqlConnection",
     "StrongCounter",
     "StrongMap",
-    "Text",
     "Tick",
     "Topic",
     "Transaction",

@@ -27,7 +27,7 @@ T = TypeVar("T")
 MAX_VALUE_BYTES = 8 * 1024 * 1024
 """A key must fit into one message between centre nodes."""
 _TYPES = {paths.ADD_WINS, paths.REMOVE_WINS, paths.FLAG, paths.REGISTER, paths.MULTI_VALUE, paths.COUNTER}
-"""Nobody could delete an entry of an unknown type. Text and Sequence would reach a native decoder."""
+"""Nobody could delete an entry of an unknown type."""
 _skip_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 
@@ -99,7 +99,7 @@ def check_value(kind: Kind[Any], key: str, patch: Patch, before: Entries) -> Non
     if not 0 < len(key.encode()) <= MAX_KEY_BYTES:
         raise CorruptData(f"its key must have 1 to {MAX_KEY_BYTES:,} bytes")
     if not all(paths.head(entry[0])[-1:] in _TYPES for entry in patch.added):
-        raise CorruptData("it holds Text, a Sequence or an unknown type")
+        raise CorruptData("it holds an unknown type")
     if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
         raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
     kind.check(Entries.of(patch.added))

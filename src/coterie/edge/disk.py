@@ -10,8 +10,6 @@ from ..errors import InvalidConfiguration, Unsupported
 from ..kernel import Declarations, Runtime
 from ..kernel.settings.edges import parse_sync
 from ..ports.codec import record_decoder
-from ..state.crdt import Kind
-from ..state.crdt.sequences import Ordered
 from ..state.merged.maps import MergedMap
 from ..state.merged.skew import CheckedClock
 from ..state.merged.storage import Storage
@@ -35,8 +33,6 @@ def check_syncable(mapping: MergedMap[Any] | StrongMap[Any]) -> None:
         )
     elif mapping.replicas:
         reason, hint = "is partitioned, and an edge talks to one node only", "use a map without replicas="
-    elif _has_documents(mapping.kind):
-        reason, hint = "holds Text or a Sequence, which the centre cannot check safely", "use another type"
     else:
         return
     raise Unsupported(f"edge nodes cannot use the map {mapping.name!r}: it {reason}", hint=hint)
@@ -54,10 +50,6 @@ def subscriptions(app: Declarations, sync: str) -> dict[str, list[str]]:
             hint = f"start each prefix with the tenant: --sync {name}=TENANT/"
             raise InvalidConfiguration(f"sync: the map {name!r} is kept per tenant", hint=hint)
     return subscribed
-
-
-def _has_documents(kind: Kind[Any]) -> bool:
-    return issubclass(kind.cls, Ordered) or any(map(_has_documents, kind.fields.values()))
 
 
 class Disk:

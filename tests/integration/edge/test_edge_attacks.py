@@ -44,7 +44,7 @@ from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Page
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
-from coterie.state.crdt import Entries, VersionVector, merge, paths
+from coterie.state.crdt import Entries, VersionVector, merge
 from coterie.state.merged.table import Table
 from coterie.state.merged.uploads import Patch, Upload
 
@@ -95,7 +95,6 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
     "forge a dot": ([hello(), upload(writer=VICTIM, spans={MINE: (0, 1)})], "has not written"),
     "leave a gap": ([hello(), Exchange("counts", {MINE: (5, 6)})], "gap"),
     "store garbage": ([hello(), upload(content=b"\xc1")], "refuses a value"),
-    "smuggle in a document": ([hello(), upload(path=paths.TEXT)], "holds Text"),
     "store what nobody can delete": ([hello(), upload(path=b"z")], "unknown type"),
     "store what only just decodes": (
         [hello(), upload(path=b".x:m", content=b"\x91" * 800 + b"\1")],

@@ -22,7 +22,6 @@ from coterie import (
     Outcome,
     Record,
     Register,
-    Text,
     Transaction,
     Unavailable,
     as_tenant,
@@ -434,7 +433,6 @@ async def test_schedules_run_on_an_edge_and_the_rest_refuses() -> None:
         ({"sync": "plan"}, "no eventual map 'plan'"),
         ({"sync": "causal"}, "is causal"),
         ({"sync": "spread"}, "is partitioned"),
-        ({"sync": "text"}, "holds Text"),
         ({"sync": "tenants"}, "per tenant"),
         ({"local_services": "Nope"}, "no service 'Nope'"),
         ({"edge_ca": "missing.pem"}, "cannot be loaded"),
@@ -446,7 +444,6 @@ async def test_wrong_settings_are_refused_at_the_start(settings: Any, message: s
     app = App("wrong")
     app.map("causal", Counter, consistency="causal")
     app.map("spread", Counter, consistency="eventual", replicas=2)
-    app.map("text", Text, consistency="eventual")
     app.map("tenants", Counter, consistency="eventual", per_tenant=True)
     with pytest.raises(InvalidConfiguration, match=message):
         await Node(app, NodeConfig(**{"edge": "wss://localhost:1", "data": str(tmp_path)} | settings)).start()

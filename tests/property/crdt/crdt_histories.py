@@ -13,7 +13,6 @@ from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector
 
 class Inner(crdt.Record):
     counter: crdt.Counter
-    text: crdt.Text
 
 
 class Everything(crdt.Record):
@@ -22,7 +21,6 @@ class Everything(crdt.Record):
     flag: crdt.Flag
     register: crdt.Register[int]
     multi_value: crdt.MultiValue[int]
-    sequence: crdt.Sequence[str]
     inner: Inner
 
 
@@ -56,7 +54,7 @@ def expected(name: str, known: list[Edit]) -> Any:
     def cancels(later: Edit, edit: Edit) -> bool:
         if later.action == "delete":
             return edit.action == "add"
-        if name in {"add_wins", "remove_wins", "text", "sequence"}:
+        if name in {"add_wins", "remove_wins"}:
             return bool(later.argument == edit.argument)
         return name != "counter" or later.action == "remove"
 
@@ -74,16 +72,9 @@ def expected(name: str, known: list[Edit]) -> Any:
     return sorted(set(added))
 
 
-def perform(name: str, value: Any, action: str, number: int, unique: str) -> Any:
+def perform(name: str, value: Any, action: str, number: int) -> Any:
     """Edit a draft, and return the argument of the edit."""
     adding = action == "add"
-    if name in {"text", "sequence"}:
-        if adding:
-            value.insert(number % (len(value) + 1), unique)
-        elif items := list(getattr(value, "value", value)):
-            value.delete(number % len(items))
-            return items[number % len(items)]
-        return unique
     if name.endswith("wins"):
         getattr(value, action)(number % 2)
         return number % 2
@@ -110,7 +101,6 @@ class History:
         self.nodes = [Replica(writer) for writer in (1, 2, 3)]
         self.log: list[Delta] = []
         self.edits: list[tuple[crdt.Dot, Edit]] = []
-        self.orders: set[tuple[str, str]] = set()
         for step in steps:
             self.step(*step)
 
@@ -151,7 +141,7 @@ class History:
         def change(draft: Any) -> None:
             name, value = self.fields(draft)[number % 11 % len(self.fields(draft))]
             for action in actions:
-                argument = perform(name, value, action, number, chr(0x1F400 + len(self.edits)))
+                argument = perform(name, value, action, number)
                 self.note(node, name, action, argument, number % 7)
 
         self.write(node, lambda dot: self.kind.update(node.entries, change, dot, number % 7))
@@ -186,13 +176,7 @@ class History:
         known = [edit for dot, edit in self.edits if node.seen.covers(dot)]
         for name, value in self.fields(self.kind.view(node.entries)):
             found = value
-            if name in {"text", "sequence"}:
-                items = list(getattr(value, "value", value))
-                pairs = {(a, b) for at, a in enumerate(items) for b in items[at + 1 :]}
-                assert not any((b, a) in self.orders for a, b in pairs), "two items have changed places"
-                self.orders |= pairs
-                found = sorted(items)
-            elif name.endswith("wins"):
+            if name.endswith("wins"):
                 found = [element for element in (0, 1) if element in value]
                 assert (list(value), len(value), bool(value)) == (found, len(found), bool(found))
             assert found == expected(name, known), name

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import json
-import random
-from collections import OrderedDict
 from typing import Any
 
 import pytest
@@ -18,7 +15,7 @@ from mutation import fails_with_mutant
 
 from coterie.errors import CorruptData
 from coterie.state import crdt
-from coterie.state.crdt import Counter, Delta, Entries, VersionVector, documents, sequences, tree
+from coterie.state.crdt import Counter, Delta, Entries, VersionVector, tree
 from coterie.state.crdt.entries import Draft
 
 STEPS = st.lists(
@@ -29,13 +26,10 @@ State = tuple[Entries, VersionVector]
 
 @pytest.fixture(autouse=True, scope="module")
 def small_limits() -> Any:
-    """Make short histories split tree nodes, write snapshots and cut history."""
+    """Make short histories split tree nodes, and clear sets by a version vector."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coterie.state.crdt.entries._MAX_LISTED", 1)
         patch.setattr(tree, "WIDTH", 4)
-        patch.setattr(documents, "MIN_UPDATE_BYTES", 0)
-        patch.setattr(documents, "worth_truncating", lambda history, content: True)
-        patch.setattr(documents, "_cache", OrderedDict())
         yield
 
 
@@ -62,29 +56,13 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
 
     history.step("delete", 0, 0)
     assert crdt.is_absent(history.nodes[0].entries)
-    left = history.settle()
-    assert name in {"text", "sequence", "record"} or not left
+    assert not history.settle()
 
 
 @pytest.mark.slow("src/coterie/crdt")
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
-
-
-def test_a_text_stays_editable_when_nodes_collect_without_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(History, "judge", lambda *_: None)  # Stranded edits are not in the model.
-    for seed in range(25):
-        draw, history = random.Random(seed), History("sequence" if seed % 2 else "text", [])
-        for _ in range(50):
-            action, node = draw.choice(ACTIONS), history.nodes[at := draw.randrange(3)]
-            length = len(history.kind.view(node.entries))
-            if action == "collect":
-                history.write(node, functools.partial(crdt.collect, node.entries, stable=node.seen))
-            else:
-                history.step(action, at, draw.randrange(100))
-            assert action != "add" or len(history.kind.view(node.entries)) == length + 1
-        history.settle()
 
 
 MUTANTS = [
@@ -106,8 +84,6 @@ MUTANTS = [
     ("counter", Counter._fold, "stable.covers(claim[1:3])", "True"),
     ("counter", Counter._fold, "dot[0] in ended", "True"),
     ("counter", crdt.collect, "value._spent() if stable.covers(entry[1:3])", "value._spent()"),
-    ("text", sequences.Ordered._truncate, "stable.covers(entry[1:3])", "True"),
-    ("text", documents.Document.save, "not self._length or ", ""),
 ]
 
 

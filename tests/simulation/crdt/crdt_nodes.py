@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from coterie import App, Counter, Record, RemoveWinsSet, Text
+from coterie import App, Counter, Record, Register, RemoveWinsSet
 from coterie.kernel import NodeConfig
 from coterie.node import Node, connect
 from coterie.ports.context import CURRENT
@@ -22,7 +22,7 @@ class Old(Record):
 
 class New(Old):
     members: RemoveWinsSet[str]
-    body: Text
+    body: Register[str]
 
 
 class Clashing(Old):

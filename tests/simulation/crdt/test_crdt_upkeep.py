@@ -66,7 +66,7 @@ async def tombstones_wait_for_a_node_that_is_cut_off() -> None:
         await asyncio.sleep(10)
         await nodes.on(1 - lead).update("k", lambda post: (post.likes.add(), post.members.add("ada")))
         nodes.link("n-2", up=True)
-        assert await nodes.values() == [{"likes": 1, "members": set(), "body": ""}] * 2
+        assert await nodes.values() == [{"likes": 1, "members": set(), "body": None}] * 2
 
         lost = await nodes.kill(1)
         await nodes.on(0).delete("k")
@@ -116,22 +116,20 @@ async def a_forgotten_node_undoes_no_removal_until_it_is_accepted(
 
 
 @pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
-@pytest.mark.parametrize(
-    ("late", "options"),
-    [
-        (lambda post: post.likes.add(), {"replicas": 2}),
-        (lambda post: post.body.append("!"), {"consistency": "causal"}),
-    ],
-)
-def test_counters_and_texts_are_quarantined_too(late: Any, options: dict[str, Any]) -> None:
-    simulate(lambda: a_forgotten_node_undoes_no_removal_until_it_is_accepted(late, **options))
+@pytest.mark.parametrize("options", [{"replicas": 2}, {"consistency": "causal"}])
+def test_counters_are_quarantined_too(options: dict[str, Any]) -> None:
+    simulate(
+        lambda: a_forgotten_node_undoes_no_removal_until_it_is_accepted(
+            lambda post: post.likes.add(), **options
+        )
+    )
 
 
 async def a_forgotten_node_rejoins_once_its_writes_are_harmless() -> None:
     async with Nodes(New) as nodes:
         await forget_and_return(nodes, lambda post: post.members.add("ada"))
         await nodes.on(1).update("k", lambda post: (post.members.remove("ada"), post.likes.add()))
-        assert await nodes.values(15) == [{"likes": 1, "members": set(), "body": ""}] * 2
+        assert await nodes.values(15) == [{"likes": 1, "members": set(), "body": None}] * 2
 
 
 async def a_frozen_node_that_was_forgotten_cannot_push() -> None:

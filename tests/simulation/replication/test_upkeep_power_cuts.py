@@ -12,7 +12,7 @@ from mutation import fails_with_mutant
 from replica_site import Site, simulated, until
 from test_replica_disks import fail_from
 
-from coterie import App, Counter, Record, RemoveWinsSet, Text
+from coterie import App, Counter, Record, RemoveWinsSet
 from coterie.state.merged import backup
 
 pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt")
@@ -22,22 +22,21 @@ class Post(Record):
     likes: Counter
     views: Counter
     members: RemoveWinsSet[str]
-    body: Text
 
 
 app = App("shop")
 posts = app.map("posts", Post, consistency="eventual")
-EXPECTED = {"k": {"likes": 2, "views": 0, "members": {"ada"}, "body": ""}}
+EXPECTED = {"k": {"likes": 2, "views": 0, "members": {"ada"}}}
 
 
 async def leave_garbage(site: Site) -> None:
-    """Leave two totals to fold, a tombstone of a counter and of a set, and the history of a text."""
+    """Leave two totals to fold, and a tombstone each of a counter and of a set."""
     await site.start("a", app)
-    await site.on("a", posts.put("k", {"likes": 1, "views": 1, "members": ["ada", "bob"], "body": "hi"}))
+    await site.on("a", posts.put("k", {"likes": 1, "views": 1, "members": ["ada", "bob"]}))
     await site.start("a", app)
     await site.on("a", posts.update("k", lambda post: post.likes.add()))
     await site.start("a", app)
-    await site.on("a", posts.put("k", {"views": 0, "members": ["ada"], "body": ""}))
+    await site.on("a", posts.put("k", {"views": 0, "members": ["ada"]}))
 
 
 @simulated

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import sys
 import tracemalloc
 from collections.abc import Callable
@@ -14,12 +13,12 @@ import msgspec
 import pydantic
 import pytest
 
-from coterie import AddWinsSet, Counter, Flag, MultiValue, Record, Register, RemoveWinsSet, Sequence, Text
-from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, TooLarge
+from coterie import AddWinsSet, Counter, Flag, MultiValue, Record, Register, RemoveWinsSet
+from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.ports.codec import codec_for
 from coterie.ports.codec.schemas import Schemas
 from coterie.state import crdt
-from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector, documents, kind_of, sequences
+from coterie.state.crdt import EMPTY, Delta, Entries, VersionVector, kind_of
 from coterie.state.crdt.shapes import mismatch, shape_of
 
 
@@ -54,7 +53,7 @@ class Stats(Record):
 
 
 class Post(Stats):
-    body: Text
+    body: Register[str]
     tags: AddWinsSet[Item]
     stats: Stats
 
@@ -99,13 +98,13 @@ class Key:
 def test_only_an_open_draft_can_change() -> None:
     key, drafts = Key(Post).put({"likes": 1, "body": "a"}), list[Post]()
     before = key.value
-    key.update(lambda post: (post.likes.add(), post.body.append("b"), drafts.append(post)))
+    key.update(lambda post: (post.likes.add(), post.body.set("ab"), drafts.append(post)))
     for post in (key.value, *drafts):
         for change in (post.likes.add, post.body.clear, post.tags.clear):
             with pytest.raises(InvalidArgument, match="read-only snapshot"):
                 change()
     with pytest.raises(ZeroDivisionError):
-        key.update(lambda post: (post.likes.add(), post.body.append("c"), 1 / 0))
+        key.update(lambda post: (post.likes.add(), post.body.set("c"), 1 / 0))
     assert (key.value.likes, key.value.body, before.likes, before.body) == (2, "ab", 1, "a")
 
 
@@ -127,13 +126,10 @@ async def _asynchronous(_: object) -> None: ...
         (Counter, lambda _: Counter(), "cannot create"),
         (AddWinsSet[str], lambda s: s | {"a"}, "did not change its draft"),
         (AddWinsSet[str], lambda s: s.add(1), "not a valid str"),
-        (Sequence[int], lambda s: [*s, 1], "did not change its draft"),
         (Register[int], lambda r: r.set(2**70), "cannot store"),
         (Register[int], lambda r: setattr(r, "value", 1), None),
         (Stats, lambda s: setattr(s, "likes", 1), "cannot assign"),
-        (Text, lambda t: t.insert(1, "a"), "outside a Text of length 0"),
-        (Text, lambda t: t.append("\ud800"), "cannot store"),
-        (Sequence[int], lambda s: s.move(0, 0), "outside"),
+        (Register[str], lambda r: r.set("\ud800"), "cannot store"),
     ],
 )
 def test_a_wrong_edit_is_refused(tp: Any, fn: Any, message: str | None) -> None:
@@ -146,15 +142,12 @@ def test_a_wrong_edit_is_refused(tp: Any, fn: Any, message: str | None) -> None:
     [
         (int, "cannot merge"),
         (AddWinsSet, "does not say what it holds"),
-        (Sequence, "does not say what it holds"),
         (Register[Counter], "do not merge"),
         (Record, "no fields"),
         (Loop, "contains itself"),
-        (Post, "needs the library loro"),
     ],
 )
-def test_a_wrong_declaration_is_refused(tp: Any, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sequences, "has_loro", lambda: False)
+def test_a_wrong_declaration_is_refused(tp: Any, message: str) -> None:
     with pytest.raises(InvalidConfiguration, match=message):
         kind_of(tp)
 
@@ -172,7 +165,7 @@ def test_a_wrong_declaration_is_refused(tp: Any, message: str, monkeypatch: pyte
             [Model(at=datetime(2026, 1, 1, tzinfo=UTC))],
             '[{"at":"2026-01-01T00:00:00Z"}]',
         ),
-        (Sequence[dict[int, int]], [{1: 2}], '[{"1":2}]'),
+        (MultiValue[dict[int, int]], {1: 2}, '[{"1":2}]'),
         (
             Post,
             {"body": "a", "tags": [Item("b")]},
@@ -214,7 +207,6 @@ def test_operators_change_a_set_in_place() -> None:
     [
         (Register, lambda r: r.value, "set"),
         (MultiValue, lambda m: m.values[0], "set"),
-        (Sequence, lambda s: s[0], "append"),
         (AddWinsSet, lambda s: next(iter(s)), "add"),
     ],
 )
@@ -302,59 +294,3 @@ def test_small_keys_take_little_memory_and_large_sets_are_not_copied() -> None:
     assert allocated < 20_000
     assert key.write(crdt.delete) < 20
     assert not key.entries
-
-
-def test_concurrent_moves_do_not_duplicate_and_concurrent_rewrites_both_count() -> None:
-    a = Key(Sequence[int]).put([1, 2, 3])
-    b = Key(Sequence[int], 2).take(a)
-    a.update(lambda items: items.move(0, 2))
-    b.update(lambda items: (items.move(0, 1), items.__setitem__(1, 9)))
-    assert a.take(b).value == b.take(a).value
-    assert (sorted(a.value), a.value[-3], a.value[:1]) == ([2, 3, 9], 2, [2])
-    a = Key(Text).put("one two three")
-    b = Key(Text, 2).take(a).put("one 2 three")
-    assert a.put("1 two 3").take(b).value == "1 2 3"
-
-
-def test_text_has_small_deltas_and_the_same_bytes_each_time() -> None:
-    keys = [Key(Text).put(random.Random(0).randbytes(3000).hex()) for _ in range(2)]
-    for key in keys:
-        assert sum(key.update(lambda text: text.append("x")) for _ in range(500)) < 500 * 150
-        assert len(key.entries) < 250
-    assert keys[0].entries == keys[1].entries
-
-
-def test_history_is_cut_and_an_edit_that_depends_on_it_is_reported_as_a_conflict() -> None:
-    key, draw = Key(Text).put("start"), random.Random(0)
-    forgotten = Key(Text, 2).take(key).put("start late")
-    for _ in range(60):
-        key.put(draw.randbytes(5000).hex()).collect()
-        assert len(key.entries.encode()) < 2 * documents.MIN_HISTORY_BYTES
-    key.put("end").take(forgotten)
-    assert (key.value, crdt.conflicts(key.entries)) == ("end", 1)
-    assert key.take(forgotten.take(key).put("end, again")).value == "end, again"
-    key.write(crdt.delete)
-    assert not crdt.conflicts(key.entries)
-
-
-def test_a_text_at_its_limit_can_still_shrink(monkeypatch: pytest.MonkeyPatch) -> None:
-    passage = random.Random(0).randbytes(10_000).hex()
-    key = Key(Text).put(passage)
-    monkeypatch.setattr(documents, "MAX_BYTES", 10_000)
-    monkeypatch.setattr(documents, "MIN_UPDATE_BYTES", -100_000)
-    with pytest.raises(TooLarge, match="with its history"):
-        key.put(passage + "!")
-    key.put("").collect()
-    assert key.put("short").value == "short"
-
-
-@pytest.mark.parametrize(("tp", "plain"), [(Text, str), (Sequence[str], list)])
-def test_what_an_empty_replica_writes_after_a_cut_is_appended(
-    tp: Any, plain: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(documents, "worth_truncating", lambda history, content: True)
-    key = Key(tp).put(plain("xy")).put(plain("ab"))
-    key.collect()
-    assert crdt.conflicts(key.take(Key(tp, 2).put(plain("c")).put(plain("cd"))).entries)
-    key.collect()
-    assert (key.value, crdt.conflicts(key.entries)) == (plain("abcd"), 0)

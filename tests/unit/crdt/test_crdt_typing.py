@@ -15,14 +15,12 @@ from coterie.testing import Cluster
 PROGRAM = """\
 from typing import assert_type
 from five import Checkout
-from coterie import AddWinsSet, App, Counter, MultiValue, Record, Register, Sequence, Text
+from coterie import AddWinsSet, App, Counter, MultiValue, Record, Register
 
 class Hour(Record):
     parts: Counter
     hottest: Register[float]
     owner: MultiValue[str]
-    steps: Sequence[int]
-    note: Text
 
 app = App("shop")
 carts = app.map("carts", AddWinsSet[str], consistency="eventual")
@@ -33,11 +31,9 @@ def note(hour: Hour) -> None:
     hour.hottest.set(max(81.5, hour.hottest.value or 0))
     assert_type(hour.hottest.value, float | None)
     assert_type(hour.owner.values, list[str])
-    assert_type(hour.steps[0], int)
     hour.hottest.set("hot")  # wrong
     hour.parts.value = 1  # wrong
     hour.prats.add()  # wrong
-    hour.note.append(1)  # wrong
 
 async def fill(user: str) -> bool:
     assert_type(await hours.update(user, note), Hour)

@@ -5,7 +5,6 @@ from .dots import Dot, VersionVector, meet
 from .entries import EMPTY, Delta, Entries, Entry, merge, pack, unpack
 from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
-from .sequences import Sequence, Text
 from .sets import AddWinsSet, RemoveWinsSet
 from .untyped import (
     collect,
@@ -33,8 +32,6 @@ __all__ = [
     "Record",
     "Register",
     "RemoveWinsSet",
-    "Sequence",
-    "Text",
     "VersionVector",
     "collect",
     "conflicts",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, pairwise
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import msgspec
 
@@ -19,9 +19,6 @@ from ...ports.codec import ENCODER, record_decoder
 from . import paths, tree
 from .dots import Dot, Positive, VersionVector
 from .tree import Entry
-
-if TYPE_CHECKING:
-    from .documents import Document
 
 __all__ = ["EMPTY", "Change", "Delta", "Draft", "Entries", "Entry", "merge", "pack", "pack_encoded", "unpack"]
 
@@ -207,15 +204,13 @@ class Draft(msgspec.Struct, eq=False):
     dot: Dot
     now_s: float = 0
     open: bool = True
-    documents: dict[bytes, Document] = {}
-    """The open documents of `Text` and `Sequence`, by path. `finish` saves them."""
     copies: dict[bytes, list[Callable[[], bool]]] = {}
     """By field, a check for each mutable element that was read: has the user changed it in place?"""
     _changes: dict[bytes, Change] = {}
 
     def edits(self, prefix: bytes) -> bool:
         """Return whether something under `prefix` has been edited."""
-        return any(path.removeprefix(_CLEAR).startswith(prefix) for path in (*self._changes, *self.documents))
+        return any(path.removeprefix(_CLEAR).startswith(prefix) for path in self._changes)
 
     def put(self, path: bytes, content: bytes | None, over: Iterable[Entry] | None = None) -> None:
         """Replace entries at `path`, by default all, with one that has `content`, or with none.
@@ -252,6 +247,4 @@ class Draft(msgspec.Struct, eq=False):
 
     def finish(self) -> tuple[Delta | None, Entries]:
         """Return the delta, or None if nothing changed, and the new entries."""
-        while self.documents:
-            self.documents.popitem()[1].save(self)
         return Delta(self.dot, tuple(self._changes.values())) if self._changes else None, self.entries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from types import GenericAlias
 from typing import (
     TYPE_CHECKING,
@@ -35,7 +35,7 @@ from . import paths
 from .dots import Dot
 from .entries import EMPTY, Delta, Draft, Entries, Entry
 
-__all__ = ["Kind", "Mergeable", "Record", "elements_of", "kind_of"]
+__all__ = ["Kind", "Mergeable", "Record", "kind_of"]
 
 M = TypeVar("M", bound="Mergeable")
 
@@ -76,10 +76,6 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
     @classmethod
     def _name(cls) -> str:
         return cls.__name__.partition("[")[0]
-
-    @classmethod
-    def _declared(cls, kind: Kind[Any]) -> None:
-        """Raise `InvalidConfiguration` if the type cannot be used."""
 
     @property
     def _entries(self) -> Entries:
@@ -309,13 +305,6 @@ class Kind(Generic[M]):
             ) from error
 
 
-def elements_of(kind: Kind[Any], value: object) -> list[Any]:
-    """Return the elements of a collection that a user passed to `put`."""
-    if not isinstance(value, Iterable) or isinstance(value, str | bytes | Mapping):
-        raise InvalidArgument(f"{kind.name} takes a set or list of elements, not {type(value).__name__}")
-    return list(value)
-
-
 @functools.cache
 def _specialized(cls: type[Mergeable], element: Any) -> type:
     """Return `cls[element]` as a subclass. msgspec's descriptions would drop the argument of an alias."""
@@ -369,7 +358,7 @@ def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
         raise InvalidConfiguration(
             f"the type {name} cannot merge concurrent changes",
             hint=f"use Register[{type_name(tp)}] to let the last writer win, or Counter, Flag, MultiValue, "
-            "AddWinsSet, RemoveWinsSet, Text, Sequence, or a Record of these",
+            "AddWinsSet, RemoveWinsSet, or a Record of these",
         )
     kind: Kind[Any]
     if issubclass(cls, Record):
@@ -388,7 +377,6 @@ def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
         )
     else:
         kind = Kind(cls, prefix)
-    cls._declared(kind)
     return kind
 
 

@@ -20,7 +20,6 @@ from .dots import Dot, Positive
 __all__ = ["DOT", "STAMP_BYTES", "TOMBSTONE", "after", "check", "field", "head", "names"]
 
 ADD_WINS, REMOVE_WINS, FLAG, REGISTER, MULTI_VALUE, COUNTER = b"a", b"w", b"f", b"r", b"m", b"c"
-TEXT, SEQUENCE = b"t", b"s"
 
 DOT = struct.Struct(">QQ")
 """How a dot is written within a path."""
@@ -29,10 +28,6 @@ STAMP_BYTES = 6
 """The content of a register starts with the time of the write, in milliseconds since 1970."""
 TOMBSTONE = b"\xc1"
 """The content that marks a removal from a set. MessagePack never uses this byte."""
-
-# See `documents`.
-SNAPSHOT = b"="
-SNAPSHOT_HEADER = struct.Struct(">IQ")
 
 # See `counters`.
 RESET, CLAIM, FOLDED = b"-", b"?", b"="
@@ -91,6 +86,4 @@ def _well_formed(tag: bytes, rest: bytes, content: bytes) -> object:
         return read_claim(content) if rest == CLAIM else known and read_total(content)
     if tag in {REGISTER, MULTI_VALUE}:
         return not rest and _one_value(content[STAMP_BYTES if tag == REGISTER else 0 :])
-    if tag in {TEXT, SEQUENCE}:
-        return not rest or (rest == SNAPSHOT and len(content) > SNAPSHOT_HEADER.size and content[0] == 0)
     return tag != FLAG or not (rest or content)

@@ -7,7 +7,7 @@ that differs.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from ...errors import InvalidArgument
 from ...ports.codec import ENCODER, UNENCODABLE, canonical
 from . import paths, tree
-from .kinds import Mergeable, elements_of
+from .kinds import Mergeable
 from .paths import TOMBSTONE
 
 __all__ = ["AddWinsSet", "RemoveWinsSet"]
@@ -134,7 +134,11 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         return frozenset(elements)  # The result of `|`, `&`, `-` and `^`.
 
     def _assign(self, plain: Any) -> None:
-        elements = elements_of(self._kind, plain)
+        if not isinstance(plain, Iterable) or isinstance(plain, str | bytes | Mapping):
+            raise InvalidArgument(
+                f"{self._kind.name} takes a set or list of elements, not {type(plain).__name__}"
+            )
+        elements = list(plain)
         self.clear()
         self.add(*elements)
 

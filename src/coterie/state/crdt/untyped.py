@@ -11,11 +11,10 @@ from ...errors import CorruptData
 from . import paths
 from .counters import Counter
 from .dots import Dot, VersionVector
-from .entries import Delta, Draft, Entries, merge
+from .entries import Delta, Draft, Entries
 from .kinds import Kind, Mergeable
 from .paths import STAMP_BYTES, TOMBSTONE
 from .registers import Flag, MultiValue, Register
-from .sequences import Ordered, Sequence, Text, has_loro
 from .sets import AddWinsSet, RemoveWinsSet
 
 __all__ = [
@@ -30,17 +29,17 @@ __all__ = [
 ]
 
 _TYPES: dict[bytes, type[Mergeable]] = {
-    cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet, Sequence, Text)
+    cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet)
 }
 _MAX_COLLECTED_BYTES = 64 * 1024
 _WITHOUT_TOMBSTONES = {paths.ADD_WINS, paths.FLAG, paths.MULTI_VALUE, paths.REGISTER}
 
 
 def _values(source: Entries | Draft) -> Iterator[Mergeable]:
-    """Yield the value of each field that has entries. Skip types that this node cannot read."""
+    """Yield the value of each field that has entries. Skip unknown types."""
     for head in (source.entries if isinstance(source, Draft) else source).heads():
         cls = _TYPES.get(head[-1:])
-        if cls is not None and (not issubclass(cls, Ordered) or has_loro()):
+        if cls is not None:
             yield Kind(cls, head[:-1]).view(source)
 
 
@@ -50,9 +49,6 @@ def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
     for value in _values(draft):
         if isinstance(value, Counter):
             value.reset()
-        elif isinstance(value, Ordered):
-            draft.drop(value._stranded())
-            value.clear()
         else:
             draft.clear(value._kind.path)
     return draft.finish()
@@ -67,14 +63,12 @@ def is_absent(entries: Entries) -> bool:
 
 
 def conflicts(entries: Entries) -> int:
-    """Return how many fields of a key hold different concurrent values, or edits that cannot be applied."""
+    """Return how many fields of a key hold different concurrent values."""
     found = 0
     for value in _values(entries) if len(entries) > 1 else ():
         if isinstance(value, Register | MultiValue):
             start = STAMP_BYTES if isinstance(value, Register) else 0
             found += len({entry[3][start:] for entry in value._own()}) > 1
-        elif isinstance(value, Ordered):
-            found += bool(value._stranded())
     return found
 
 
@@ -107,10 +101,7 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
             pending = any(entry[0] not in {head, head + paths.FOLDED} for entry in own)
             if pending or sum(entry[1] in ended for entry in own) > 1:
                 return True
-        elif head.endswith(paths.REMOVE_WINS):
-            if any(entry[3] == TOMBSTONE for entry in entries.under(head)):
-                return True
-        elif head[-1:] not in _WITHOUT_TOMBSTONES:
+        elif head.endswith(paths.REMOVE_WINS) and any(entry[3] == TOMBSTONE for entry in entries.under(head)):
             return True
     return False
 
@@ -122,8 +113,6 @@ def meets_collected(ours: Entries, we_saw: VersionVector, theirs: Entries, they_
         other = kind.view(theirs)
         if isinstance(other, Counter):
             harmful = any(other._miscounts(entry, we_saw, they_saw) for entry in unsent)
-        elif isinstance(other, Ordered):
-            harmful = not set(unsent).isdisjoint(kind.view(merge(ours, we_saw, theirs, they_saw))._stranded())
         else:
             harmful = isinstance(other, RemoveWinsSet) and any(
                 content != TOMBSTONE and not theirs.at(path) for path, _, _, content in unsent
@@ -141,7 +130,7 @@ def collect(
     *,
     only_resets: bool = False,
 ) -> tuple[Delta | None, Entries]:
-    """Remove tombstones and history that nobody needs, and fold the counter totals of `ended` writers.
+    """Remove tombstones that nobody needs, and fold the counter totals of `ended` writers.
 
     A dot is `stable` if every replica has seen it and every update concurrent with it has arrived here
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
@@ -154,11 +143,7 @@ def collect(
             if not only_resets:
                 value._fold(stable, ended)
             draft.drop(entry for entry in value._spent() if stable.covers(entry[1:3]))
-        elif only_resets:
-            continue
-        elif isinstance(value, Ordered):
-            value._truncate(stable)
-        elif isinstance(value, RemoveWinsSet):
+        elif isinstance(value, RemoveWinsSet) and not only_resets:
             tombstones = [entry for entry in value._own() if entry[3] == TOMBSTONE]
             recent = {entry[0] for entry in tombstones if not stable.covers(entry[1:3])}
             for path in sorted({entry[0] for entry in tombstones} - recent):

@@ -1,4 +1,4 @@
-"""`Collector`: removes tombstones and text history, and folds the counter totals of writers that have ended.
+"""`Collector`: removes tombstones, and folds the counter totals of writers that have ended.
 
 The first owner of a log collects, with ordinary writes. To learn which changes are causally stable, it asks
 every replica for a barrier: its version vector before and after it finishes the updates in progress. Once
