@@ -260,7 +260,7 @@ async def test_nothing_is_left_under_way(bank: Bank) -> None:
         assert cluster._engine is not None
         page = await cluster._engine.store.scan("shop/reply/")
         assert len(page.entries) == 2
-        ledgers = [node.runtime.block(ServiceBlock).ledger for node in cluster.nodes]
+        ledgers = [node.runtime.block(ServiceBlock).replies for node in cluster.nodes]
         await eventually(
             lambda: all(each is None or each._keeper is None or each._keeper.done() for each in ledgers)
         )

@@ -19,8 +19,8 @@ from coterie.calls.resilience import AdmissionQueue, Ejection, Limiter, Retry, R
 from coterie.calls.services import Dispatcher, MethodSpec
 from coterie.calls.services.binding import ServiceBinding
 from coterie.calls.services.dispatch import Hosted
-from coterie.calls.services.ledger import ReplyLedger, _encode, _Record
 from coterie.calls.services.remote import Pending, Remote
+from coterie.calls.services.replies import Replies, _encode, _KeyRecord
 from coterie.errors import CoterieError
 from coterie.node import NodeConfig
 from coterie.ports.store import Commit, Put
@@ -119,51 +119,51 @@ def makes_up_no_key() -> Replacements:
 def claims_what_is_claimed() -> Replacements:
     """The claim does not check that there is none: a double effect."""
 
-    async def claim(self: ReplyLedger, stored: str, claim: Any) -> int:
+    async def claim(self: Replies, stored: str, claim: Any) -> int:
         lease = await self._lease_for_claims()
         return await self._store.commit(Commit((Put(stored, _encode(claim), lease),)))
 
-    return {(ReplyLedger, "_claim"): claim}
+    return {(Replies, "_claim"): claim}
 
 
 @mutant(with_bank(idempotency.test_concurrent_duplicates_wait_for_the_first))
 def does_not_wait() -> Replacements:
-    async def settled(self: ReplyLedger, method: Any, stored: str, digest: bytes) -> Any:
+    async def settled(self: Replies, method: Any, stored: str, digest: bytes) -> Any:
         entry = await self._store.get(stored)
         if entry is not None and b"\xa5" not in entry.value:
             await self._store.commit(Commit((), (stored,)))
         return None
 
-    return {(ReplyLedger, "_settled"): settled}
+    return {(Replies, "_settled"): settled}
 
 
 @mutant(with_bank(idempotency.test_a_call_whose_time_was_over_gives_its_key_free))
 def keeps_the_claims_of_failed_calls() -> Replacements:
-    async def end(self: ReplyLedger, ending: Any) -> None: ...
+    async def end(self: Replies, ending: Any) -> None: ...
 
-    return {(ReplyLedger, "_end"): end, (ReplyLedger, "_end_later"): lambda self, ending: None}
+    return {(Replies, "_end"): end, (Replies, "_end_later"): lambda self, ending: None}
 
 
 @mutant(with_bank(idempotency.test_a_caller_that_leaves_leaves_its_reply_to_the_next))
 def cancels_the_method_with_its_caller() -> Replacements:
-    whole = ReplyLedger._claim
+    whole = Replies._claim
 
-    async def run(self: ReplyLedger, method: Any, key: str, arguments: Any, work: Any) -> bytes:
+    async def run(self: Replies, method: Any, key: str, arguments: Any, work: Any) -> bytes:
         stored = self._prefix + f"{method.target}/{key}"
-        claim = _Record(b"", self._entropy.identifier())
+        claim = _KeyRecord(b"", self._entropy.identifier())
         version = await whole(self, stored, claim)
         assert version is not None
         return await self._run(stored, claim, version, work)
 
-    return {(ReplyLedger, "run"): run}
+    return {(Replies, "run"): run}
 
 
 @mutant(with_bank(idempotency.test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease))
 def claims_for_ever() -> Replacements:
-    async def claiming(self: ReplyLedger) -> int:
+    async def claiming(self: Replies) -> int:
         return 0
 
-    return {(ReplyLedger, "_lease_for_claims"): claiming}
+    return {(Replies, "_lease_for_claims"): claiming}
 
 
 @mutant(with_bank(idempotency.test_a_key_with_other_arguments_is_refused))

@@ -40,10 +40,10 @@ def token_of_the_first_term() -> None:
     begin = Lease.__init__
     first: dict[tuple[Any, str], int] = {}
 
-    def again(self: Lease, name: str, session: Any, key: str, token: int, **others: Any) -> None:
-        begin(self, name, session, key, token, **others)
+    def again(self: Lease, name: str, node_lease: Any, key: str, token: int, **others: Any) -> None:
+        begin(self, name, node_lease, key, token, **others)
         self._check = Check(key, token)  # type: ignore[attr-defined]
-        self.token = first.setdefault((session._store, name), token)
+        self.token = first.setdefault((node_lease._store, name), token)
 
     Lease.__init__ = again  # type: ignore[method-assign]
     Lease.checks = property(lambda self: (self._check,))  # type: ignore[assignment,method-assign]

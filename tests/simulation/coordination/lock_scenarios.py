@@ -197,8 +197,8 @@ def tokens_stand_still() -> None:
     fence_alone()
     before = Lease.__init__
 
-    def begin(self: Lease, name: str, session: Any, key: str, token: int, **others: Any) -> None:
-        before(self, name, session, key, 1, **others)
+    def begin(self: Lease, name: str, node_lease: Any, key: str, token: int, **others: Any) -> None:
+        before(self, name, node_lease, key, 1, **others)
 
     Lease.__init__ = begin  # type: ignore[method-assign,assignment]
 

@@ -14,7 +14,7 @@ from coterie.state.coordination import Coordination
 from coterie.testing import Cluster
 from coterie.work.schedules import JobPolicy, Run, RunStatus
 from coterie.work.schedules.inspection import JobState, job_states
-from coterie.work.schedules.machine import Record
+from coterie.work.schedules.machine import ScheduleRecord
 
 encode = msgspec.msgpack.encode
 
@@ -82,7 +82,7 @@ async def test_a_run_whose_node_is_gone_is_told_from_one_that_is_alive(place: Pl
         runs = tuple(
             Run(tick=tick, status=RunStatus.RUNNING, node="b", started=tick) for tick in (10.0, 20.0)
         )
-        record = Put(f"{work.prefix(here)}record", encode(Record(tick=25.0, runs=runs)))
+        record = Put(f"{work.prefix(here)}record", encode(ScheduleRecord(tick=25.0, runs=runs)))
         await here.store.commit(Commit((record, Put(f"{work.prefix(here)}alive/20.000000", b""))))
         state = (await states(app))["work"]
     assert [(run.tick, state.orphaned(run)) for run in state.running] == [(10.0, True), (20.0, False)]

@@ -257,7 +257,7 @@ async def test_a_cancellation_by_somebody_else_stays_one_when_the_lease_is_lost_
 ) -> None:
     async def body() -> None:
         async with lock as lease:
-            lease.session.lose("it was lost")
+            lease.node_lease.lose("it was lost")
             task.cancel()
 
     task = start(place.node(), body)

@@ -16,15 +16,17 @@ from coterie import App
 from coterie.errors import Fenced, InvalidConfiguration, Unavailable
 from coterie.ports.store import Batch, Change, Commit
 from coterie.state.coordination import Coordination, Lock
-from coterie.state.coordination.session import Session
+from coterie.state.coordination.node_lease import NodeLease
 from coterie.testing import Cluster
 from coterie.work.schedules import Every, Job, JobPolicy, JobRunner, Run, RunStatus, Tick
-from coterie.work.schedules.machine import Decided, Record, ScheduleView, Wait, decide, finished
+from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, finished
 
 TENS = Every(10)
 
 
-def step(record: Record | None, now: float, alive: tuple[float, ...] = (), **policy: Any) -> Wait | Decided:
+def step(
+    record: ScheduleRecord | None, now: float, alive: tuple[float, ...] = (), **policy: Any
+) -> Wait | Decided:
     chosen = JobPolicy(**{"grace_s": 5, **policy})
     return decide(TENS, chosen, record, set(alive), now=now, node="n")
 
@@ -47,7 +49,7 @@ def test_ticks_from_before_the_first_start_were_never_due() -> None:
 
 
 def test_a_tick_is_run_when_it_is_due_and_not_again() -> None:
-    decided = step(Record(tick=101.0), 110.0)
+    decided = step(ScheduleRecord(tick=101.0), 110.0)
     assert told(decided) == [(110.0, "running", 1)]
     assert isinstance(decided, Decided)
     assert step(decided.record, 112.0, alive=(110.0,)) == Wait(120.0)
@@ -65,13 +67,13 @@ DAY_S = 86400.0
 
 
 def at(
-    record: Record, now: float, *, node: str, known_s: float = 0.0, followed: bool = True
+    record: ScheduleRecord, now: float, *, node: str, known_s: float = 0.0, followed: bool = True
 ) -> Wait | Decided:
     return decide(TENS, JobPolicy(), record, set(), now=now, node=node, known_s=known_s, followed=followed)
 
 
 def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_others_while_they_go_on() -> None:
-    record = Record(tick=110.0, at=110.0, node="right")
+    record = ScheduleRecord(tick=110.0, at=110.0, node="right")
     assert at(record, DAY_S + 111.0, node="wrong", known_s=1.0) == Wait(DAY_S + 125.0)
     assert at(record, 111.0 - DAY_S, node="wrong", known_s=1.0) == Wait(125.0 - DAY_S)
     alone = at(record, DAY_S + 126.0, node="wrong", known_s=16.0)  # The others did not run the next tick.
@@ -80,7 +82,7 @@ def test_a_node_whose_clock_jumps_leaves_the_schedule_to_the_others_while_they_g
 
 def test_what_a_clock_that_was_ahead_has_decided_does_not_hold_up_the_schedule() -> None:
     done = Run(tick=100.0, status=RunStatus.DONE)
-    record = Record(tick=DAY_S, at=DAY_S, node="wrong", runs=(done,))
+    record = ScheduleRecord(tick=DAY_S, at=DAY_S, node="wrong", runs=(done,))
     corrected = at(record, 121.0, node="wrong", known_s=30.0)  # Its clock was set right.
     assert isinstance(corrected, Decided)
     assert (corrected.record.tick, corrected.run) == (91.0, None)
@@ -93,7 +95,7 @@ def test_what_a_clock_that_was_ahead_has_decided_does_not_hold_up_the_schedule()
 
 
 def test_after_a_pause_of_all_nodes_the_first_one_back_goes_on_at_once() -> None:
-    record = Record(tick=110.0, at=110.0, node="gone")
+    record = ScheduleRecord(tick=110.0, at=110.0, node="gone")
     assert run_of(at(record, DAY_S, node="new", followed=False)) is not None
 
 
@@ -106,14 +108,14 @@ def test_after_a_pause_of_all_nodes_the_first_one_back_goes_on_at_once() -> None
     ],
 )
 def test_what_becomes_of_missed_ticks(missed: str, expected: Any, running: float | None) -> None:
-    decided = step(Record(tick=101.0), 148.0, missed=missed)
+    decided = step(ScheduleRecord(tick=101.0), 148.0, missed=missed)
     assert told(decided) == expected
     assert (None if run_of(decided) is None else run_of(decided).tick) == running  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("missed", ["skip", "latest"])
 def test_a_tick_in_time_is_run_after_those_that_were_missed(missed: str) -> None:
-    assert told(step(Record(tick=101.0), 142.0, missed=missed)) == [
+    assert told(step(ScheduleRecord(tick=101.0), 142.0, missed=missed)) == [
         (130.0, "missed", 3),
         (140.0, "running", 1),
     ]
@@ -121,7 +123,7 @@ def test_a_tick_in_time_is_run_after_those_that_were_missed(missed: str) -> None
 
 @pytest.mark.parametrize("overlap", ["skip", "queue"])
 def test_all_missed_ticks_are_run_one_after_the_other(overlap: str) -> None:
-    record, ran = Record(tick=101.0), []
+    record, ran = ScheduleRecord(tick=101.0), []
     while isinstance(decided := step(record, 142.0, missed="all", overlap=overlap), Decided):
         assert decided.run
         ran.append(decided.run.tick)
@@ -135,7 +137,7 @@ def test_all_missed_ticks_are_run_one_after_the_other(overlap: str) -> None:
 
 
 def test_what_becomes_of_a_tick_that_finds_another_run() -> None:
-    record = Record(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, node="m"),))
+    record = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, node="m"),))
     busy = {"alive": (110.0,)}
     assert told(step(record, 121.0, overlap="skip", **busy))[1:] == [(120.0, "skipped", 1)]
     assert isinstance(step(record, 121.0, overlap="queue", **busy), Wait)
@@ -146,12 +148,12 @@ def test_what_becomes_of_a_tick_that_finds_another_run() -> None:
 
 def test_what_becomes_of_a_run_whose_node_died() -> None:
     dead = Run(tick=110.0, status=RunStatus.RUNNING, node="m")
-    record = Record(tick=110.0, runs=(dead,))
+    record = ScheduleRecord(tick=110.0, runs=(dead,))
     again = run_of(step(record, 112.0))
     assert again is not None
     assert (again.tick, again.attempt, again.node) == (110.0, 2, "n")
     assert told(step(record, 112.0, crashed="leave")) == [(110.0, "crashed", 1)]
-    tenth = Record(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, attempt=10),))
+    tenth = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, attempt=10),))
     assert told(step(tenth, 112.0)) == [(110.0, "crashed", 1)]
     # The dead one comes back and wants to say that it is done: it is not its run any more.
     decided = step(record, 112.0)
@@ -160,7 +162,7 @@ def test_what_becomes_of_a_run_whose_node_died() -> None:
 
 
 def test_the_history_is_bounded_and_running_ones_stay_in_it() -> None:
-    record: Record = Record(tick=0.0)
+    record: ScheduleRecord = ScheduleRecord(tick=0.0)
     slow = None
     for number in range(1, 200):
         alive = (10.0,) if slow else ()
@@ -307,11 +309,11 @@ async def test_a_run_whose_lease_was_lost_while_it_was_decided_is_not_begun(plac
     async def losing(wanted: Commit) -> int:
         revision = await commit(wanted)
         if any(put.lease for put in wanted.puts) and not lost:
-            lost.append(await binding.queues.sessions.current())
+            lost.append(await binding.queues.node_leases.current())
             lost[0].lose("its lease was lost")
         return revision
 
-    lost: list[Session] = []
+    lost: list[NodeLease] = []
     place.store.commit = losing  # type: ignore[method-assign]
     async with on(place.node()) as binding, runs.following(binding):
         await until(lambda: runs.attempts)
@@ -341,9 +343,9 @@ async def test_a_run_is_not_taken_for_an_earlier_attempt_that_had_no_answer(plac
 def test_a_snapshot_that_was_under_way_takes_back_nothing_that_this_node_wrote_since() -> None:
     encode = msgspec.msgpack.Encoder().encode
     run = Run(tick=10.0, status=RunStatus.RUNNING, node="a")
-    mine = Record(tick=10.0, runs=(run,))
+    mine = ScheduleRecord(tick=10.0, runs=(run,))
     view = ScheduleView(record=mine, version=7, alive={10.0: 7})
-    for changes in ((), (Change("p/record", encode(Record(tick=0.0)), 5),)):
+    for changes in ((), (Change("p/record", encode(ScheduleRecord(tick=0.0)), 5),)):
         view.apply(Batch(6, changes, snapshot=True), "p/")
         assert (view.record, view.version, view.alive) == (mine, 7, {10.0: 7})
     view.apply(Batch(8, (Change("p/record", encode(mine), 7),), snapshot=True), "p/")

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from coterie.calls.services import describe
-from coterie.calls.services.ledger import MAX_ENDINGS, ReplyLedger
 from coterie.calls.services.policies import idempotent
 from coterie.calls.services.registry import ErrorRegistry
+from coterie.calls.services.replies import MAX_ENDINGS, Replies
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import CoterieError, LeaseLost, Outcome, Unavailable
 from coterie.ports.context import CURRENT, Call
@@ -39,7 +39,7 @@ class Place:
 
     def __init__(self) -> None:
         self.store = MemoryStore(clock=SystemClock())
-        self.ledgers: list[ReplyLedger] = []
+        self.ledgers: list[Replies] = []
         self.failing: CoterieError | None = None
         self.runs = 0
         self._commit = self.store.commit
@@ -50,20 +50,20 @@ class Place:
             raise self.failing  # It ends a claim: claims themselves check that there is none.
         return await self._commit(commit)
 
-    def ledger(self) -> ReplyLedger:
+    def ledger(self) -> Replies:
         errors = ErrorRegistry()
         errors.register(Declared)
         self.ledgers.append(
-            ReplyLedger(self.store, "bank/reply/", errors=errors, entropy=SystemEntropy(), claim_s=0.2)
+            Replies(self.store, "bank/reply/", errors=errors, entropy=SystemEntropy(), claim_s=0.2)
         )
         return self.ledgers[-1]
 
     def charge(
-        self, ledger: ReplyLedger, work: Callable[[], Awaitable[bytes]] | None = None, key: str = "order-1"
+        self, ledger: Replies, work: Callable[[], Awaitable[bytes]] | None = None, key: str = "order-1"
     ) -> Any:
         return ledger.run(CHARGE, key, ("ada",), lambda _execution: (work or self.work)())  # type: ignore[arg-type, return-value]
 
-    async def keep_busy(self, ledger: ReplyLedger) -> asyncio.Task[bytes]:
+    async def keep_busy(self, ledger: Replies) -> asyncio.Task[bytes]:
         """Claim something else. As long as anything is claimed, the one lease of all claims is renewed."""
         working = asyncio.Event()
 

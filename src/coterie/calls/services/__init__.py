@@ -15,12 +15,12 @@ from .client import ClientSpec, make_client, quorum
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher
 from .instances import Instance, Instances
-from .ledger import ReplyLedger
 from .overrides import Sourced
 from .plans import Plans
 from .policies import Policies, idempotent, policy
 from .quorums import Quorum, Replicated
 from .registry import ErrorRegistry
+from .replies import Replies
 from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, admission_of, describe
 from .statistics import MethodStatistics
 
@@ -41,7 +41,7 @@ __all__ = [
     "Policies",
     "Quorum",
     "Replicated",
-    "ReplyLedger",
+    "Replies",
     "ServiceBinding",
     "ServiceBlock",
     "ServiceDeclarations",

@@ -24,10 +24,10 @@ from .client import ClientSpec
 from .contracts import Export, Provider
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher
-from .ledger import ReplyLedger, is_retained
 from .observed import ObservedBinding, ObservedDispatcher
 from .plans import Plans
 from .policies import Policies
+from .replies import Replies, is_retained
 from .routing import Router
 from .spec import ServiceSpec
 
@@ -64,7 +64,7 @@ class ServiceBlock(Block):
         self.app: ServiceDeclarations = cast("ServiceDeclarations", runtime.app)
         self.dispatcher: Dispatcher | None = None
         """Answers calls to this node; None on a mere caller, and before the node is prepared."""
-        self.ledger: ReplyLedger = ReplyLedger(
+        self.replies: Replies = Replies(
             runtime.ports.store,
             f"{runtime.app.name}/reply/",
             errors=self.app.errors,
@@ -152,7 +152,7 @@ class ServiceBlock(Block):
             bindings=runtime.bindings,
             errors=self.app.errors,
             clock=runtime.ports.clock,
-            ledger=self.ledger,
+            replies=self.replies,
             operations=runtime.operations,
             admissions=self._admissions,
             control=runtime.control,
@@ -186,17 +186,17 @@ class ServiceBlock(Block):
             self._cutoff = asyncio.get_running_loop().call_later(grace_s, self.dispatcher.cutoff.end)
         if self._listener is not None:
             await self._listener.drain(timeout_s)
-        await self.ledger.drain(max(0.0, deadline - monotonic()))
+        await self.replies.drain(max(0.0, deadline - monotonic()))
 
     async def leave(self) -> None:
-        await self.ledger.release()
+        await self.replies.release()
 
     async def close(self) -> None:
         if self._cutoff is not None:
             self._cutoff.cancel()
         if self._listener is not None:
             await self._listener.close()
-        await self.ledger.close()
+        await self.replies.close()
         await self._instances.aclose()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
@@ -225,7 +225,7 @@ class ServiceBlock(Block):
         if self.dispatcher is not None:
             yield from self.dispatcher.collect()
         yield self.metrics.events.family()
-        yield self.ledger.events.family()
+        yield self.replies.events.family()
 
     def status(self) -> Mapping[str, Any]:
         """Return how many calls the node has answered (`calls`) and is answering now (`pending`)."""

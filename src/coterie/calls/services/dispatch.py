@@ -31,9 +31,9 @@ from ...ports.wire import Failure, Handlers, Request
 from ..resilience import Limiter, Priority
 from ..resilience.stepping import within
 from .admission import Admissions
-from .ledger import ReplyLedger
 from .outcomes import Redirect, StreamCutoff, correct_outcome, log_undeclared, too_late
 from .registry import ErrorRegistry
+from .replies import Replies
 from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import MethodStatistics, call_families
 from .tracing import ServerSpans
@@ -103,7 +103,7 @@ class Dispatcher:
         bindings: Mapping[object, Any],
         errors: ErrorRegistry,
         clock: Clock | None = None,
-        ledger: ReplyLedger | None = None,
+        replies: Replies | None = None,
         operations: Operations | None = None,
         admissions: Admissions | None = None,
         control: Control | None = None,
@@ -111,7 +111,7 @@ class Dispatcher:
         self._node = node
         self._bindings = bindings
         self._errors = errors
-        self._ledger = ledger
+        self._replies = replies
         self._operations = operations or Operations()
         self._spans = ServerSpans(self._operations.tracer, errors)
         self._sessions = "sessions" in bindings
@@ -426,18 +426,20 @@ class Dispatcher:
 
     async def _run_once(self, hosted: Hosted, arguments: tuple[Any, ...], metadata: Metadata) -> Any:
         """Run an idempotent method, or return the reply that the first call with the same key had."""
-        key, ledger = metadata.idempotency_key, self._ledger
-        if key is None or ledger is None:
+        key, replies = metadata.idempotency_key, self._replies
+        if key is None or replies is None:
             return await hosted.call(*arguments)
 
         async def work(execution: Execution) -> bytes:
             CURRENT.get().execution = execution
             with self._operations.begin("execute", hosted.spec.target, key):
                 reply = hosted.encode(await hosted.call(*arguments))
-            return reply if ledger.results is None else await ledger.results.keep(reply)
+            return reply if replies.results is None else await replies.results.keep(reply)
 
-        kept = await ledger.run(hosted.spec, key, arguments, work)
-        return hosted.spec.decode_result(kept if ledger.results is None else await ledger.results.read(kept))
+        kept = await replies.run(hosted.spec, key, arguments, work)
+        return hosted.spec.decode_result(
+            kept if replies.results is None else await replies.results.read(kept)
+        )
 
     def _unknown(self, target: str, *, streaming: bool) -> Failure:
         target = target.partition("(")[0]

@@ -65,21 +65,21 @@ class Barrier:
         """
         here, until = bound(), wait_until(self._wait_s)
         kind, name = scoped("barrier", self.name, per_tenant=self.per_tenant)
-        session = await here.queues.sessions.current()
+        node_lease = await here.queues.node_leases.current()
         prefix = f"{here.app}/{kind}/{quoted(name)}/"
         key = f"{prefix}at/{here.entropy.identifier()}"
         try:
-            version = await session.commit(key, Commit((Put(key, _encode(_ARRIVED), session.lease),)))
+            version = await node_lease.commit(key, Commit((Put(key, _encode(_ARRIVED), node_lease.id),)))
         except BaseException as error:
             note_failure(error)
             raise
         current().acted = True
         try:
-            return await within(session.guard(key, self._wait(here, prefix, key)), until, self._late)
+            return await within(node_lease.guard(key, self._wait(here, prefix, key)), until, self._late)
         except DeadlineExceeded:
             return await self._give_up(here, key, version)
         finally:
-            session.delete(key)
+            node_lease.delete(key)
 
     async def _wait(self, here: Coordination, prefix: str, key: str) -> int:
         while True:

@@ -71,7 +71,7 @@ class CoordinationBlock(Block):
         yield counter(
             "coterie_lock_leases_lost_total",
             "Locks, leaderships and places in their queues that the node lost because its lease expired.",
-            self.coordination.queues.sessions.lost,
+            self.coordination.queues.node_leases.lost,
         )
 
     async def retire(self) -> None:

@@ -116,11 +116,11 @@ class Coordination:
 
     async def release(self) -> None:
         """Give back everything that this node holds, so that nobody has to wait for a lease to expire."""
-        await self.queues.sessions.release()
+        await self.queues.node_leases.release()
 
     async def close(self) -> None:
         """Stop without a word to the Store, as a crash would. Idempotent."""
-        await self.queues.sessions.close()
+        await self.queues.node_leases.close()
 
     def _owner(self) -> _Owner:
         task = asyncio.current_task()

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from ...ports.store import Check, Fence
-from .session import Session
+from .node_lease import NodeLease
 
 __all__ = ["Lease"]
 
@@ -19,7 +19,7 @@ class Lease:
     """
 
     def __init__(
-        self, name: str, session: Session, key: str, token: int, *, fence: str | None, behind: int = 0
+        self, name: str, node_lease: NodeLease, key: str, token: int, *, fence: str | None, behind: int = 0
     ) -> None:
         self.name: str = name
         self.token: int = token
@@ -30,7 +30,7 @@ class Lease:
         """Why the lease was lost."""
         self.over: bool = False
         """Whether the lease was given back."""
-        self._session = session
+        self._node_lease = node_lease
         self._key = key
         self._fence = fence
         self._ended = asyncio.Event()
@@ -43,7 +43,7 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether somebody else may hold the lock by now: the lease was lost, or given back."""
-        return self._ended.is_set() or not self._session.valid
+        return self._ended.is_set() or not self._node_lease.valid
 
     @property
     def checks(self) -> tuple[Check, ...]:
@@ -67,8 +67,8 @@ class Lease:
     # What follows is for the code that has made this lease.
 
     @property
-    def session(self) -> Session:
-        return self._session
+    def node_lease(self) -> NodeLease:
+        return self._node_lease
 
     @property
     def key(self) -> str:

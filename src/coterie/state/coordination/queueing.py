@@ -24,7 +24,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Check, Commit, Put, Store
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
-from .session import Session, Sessions
+from .node_lease import NodeLease, NodeLeases
 
 __all__ = ["QueueSpec", "Queues", "held"]
 
@@ -87,7 +87,7 @@ class Queues:
     ) -> None:
         self.store = store
         self.prefix = prefix
-        self.sessions: Sessions = Sessions(store, clock, entropy, lease_s)
+        self.node_leases: NodeLeases = NodeLeases(store, clock, entropy, lease_s)
         self._clock = clock
         self._entropy = entropy
         self._node = node
@@ -113,18 +113,18 @@ class Queues:
         """Give the lease back, later if the Store does not answer now. Does nothing if it is over."""
         if lease.over:
             return
-        session, key, lost = lease.session, lease.key, bool(lease.reason)
+        node_lease, key, lost = lease.node_lease, lease.key, bool(lease.reason)
         lease.end()
-        session.detach(key)
-        if lost or session.ended:
-            return  # The entry is gone, or vanishes with the session's lease.
+        node_lease.detach(key)
+        if lost or node_lease.ended:
+            return  # The entry is gone, or vanishes with the node's lease.
         try:
             if lease.behind or not await self._leave_empty(spec, lease):
                 await self.store.commit(Commit((), (key,)))
         except Unavailable:
-            session.delete(key)
+            node_lease.delete(key)
         except asyncio.CancelledError:
-            session.delete(key)
+            node_lease.delete(key)
             raise
 
     async def _leave_empty(self, spec: QueueSpec, lease: Lease) -> bool:
@@ -152,30 +152,30 @@ class Queues:
                 return lease
 
     async def _attempt(self, spec: QueueSpec, owner: str) -> Lease | None:
-        """Enter the queue and wait for the lock. Return None if the session was lost meanwhile."""
-        session = await self.sessions.current()
+        """Enter the queue and wait for the lock. Return None if the node's lease was lost meanwhile."""
+        node_lease = await self.node_leases.current()
         id_ = self._entropy.identifier()
         key = self.entries(spec) + id_
         try:
-            version, free = await self._enter(session, spec, key, owner)
+            version, free = await self._enter(node_lease, spec, key, owner)
         except LeaseLost:
             return None
         try:
-            granted = Granted(0) if free else await session.guard(key, self._wait_granted(spec, id_))
+            granted = Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_))
         except BaseException as error:
-            session.delete(key)
-            if isinstance(error, LeaseLost) and not session.valid:
+            node_lease.delete(key)
+            if isinstance(error, LeaseLost) and not node_lease.valid:
                 return None
             raise
-        if not session.valid:
-            session.delete(key)
+        if not node_lease.valid:
+            node_lease.delete(key)
             return None
         fence = self.prefix + spec.path if spec.fenced else None
-        lease = Lease(spec.name, session, key, version, fence=fence, behind=granted.behind)
-        session.attach(key, lease.lose, version)
+        lease = Lease(spec.name, node_lease, key, version, fence=fence, behind=granted.behind)
+        node_lease.attach(key, lease.lose, version)
         return lease
 
-    async def _enter(self, session: Session, spec: QueueSpec, key: str, owner: str) -> tuple[int, bool]:
+    async def _enter(self, node_lease: NodeLease, spec: QueueSpec, key: str, owner: str) -> tuple[int, bool]:
         """Write the entry; return its version, and whether the queue was certainly empty."""
         task = asyncio.current_task()
         request = Request(
@@ -188,13 +188,13 @@ class Queues:
             traceparent=span.context.traceparent if (span := _sampled_span()) else "",
         )
         tail = self._tail(spec)
-        puts = (Put(key, _encode(request), session.lease), Put(tail, b""))
+        puts = (Put(key, _encode(request), node_lease.id), Put(tail, b""))
         if spec.one_holder and self._busy[spec.path] == 1:
             try:
-                return await session.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
+                return await node_lease.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
             except Conflict:
                 pass
-        return await session.commit(key, Commit(puts)), False
+        return await node_lease.commit(key, Commit(puts)), False
 
     async def _wait_granted(self, spec: QueueSpec, id_: str) -> Granted:
         """Return when the request holds the lock; raise `LeaseLost` if it is not in the queue any more."""

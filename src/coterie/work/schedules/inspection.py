@@ -8,7 +8,7 @@ import msgspec
 
 from ...kernel import read_all
 from ...state.coordination.coordination import Coordination
-from .machine import Record, Run, RunStatus, read_record
+from .machine import Run, RunStatus, ScheduleRecord, read_record
 from .schedule import Job
 
 __all__ = ["JobState", "job_states"]
@@ -18,7 +18,7 @@ class JobState(msgspec.Struct, frozen=True):
     """One schedule as it was found. Times are in seconds since 1970."""
 
     job: Job
-    record: Record | None
+    record: ScheduleRecord | None
     """None if no node of the app has run yet."""
     alive: frozenset[float]
     """The ticks that a live node is running."""
@@ -60,7 +60,7 @@ async def job_states(here: Coordination, jobs: Iterable[Job]) -> list[JobState]:
 
 
 async def _state(here: Coordination, job: Job, now: float) -> JobState:
-    record: Record | None = None
+    record: ScheduleRecord | None = None
     alive: set[float] = set()
     prefix = job.prefix(here)
     for entry in await read_all(here.store, prefix):

@@ -33,9 +33,9 @@ __all__ = [
     "JobPolicy",
     "Missed",
     "Overlap",
-    "Record",
     "Run",
     "RunStatus",
+    "ScheduleRecord",
     "ScheduleView",
     "Wait",
     "decide",
@@ -89,7 +89,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
+class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The record of a schedule in the Store."""
 
     tick: float
@@ -106,14 +106,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """When somebody asked for an extra run that has not begun yet. That time is its tick."""
 
 
-read_record: Callable[[bytes], Record] = record_decoder(Record, "a schedule")
+read_record: Callable[[bytes], ScheduleRecord] = record_decoder(ScheduleRecord, "a schedule")
 """Return the record in an entry of the Store; raise `CorruptData` if there is none."""
 
 
 class ScheduleView(msgspec.Struct):
     """The record of a schedule and its runs under way, as one node knows them."""
 
-    record: Record | None = None
+    record: ScheduleRecord | None = None
     version: int = ABSENT
     alive: dict[float, int] = msgspec.field(default_factory=dict)
     """The version of each run's key, by its tick."""
@@ -184,7 +184,7 @@ class Wait(msgspec.Struct, frozen=True):
 class Decided(msgspec.Struct, frozen=True):
     """Replace the record by `record`; if that succeeds, begin `run`."""
 
-    record: Record
+    record: ScheduleRecord
     run: Run | None
     dead: Run | None = None
     """A run that has crashed for good: demand that its key is really gone."""
@@ -193,7 +193,7 @@ class Decided(msgspec.Struct, frozen=True):
 def decide(
     schedule: Schedule,
     policy: JobPolicy,
-    record: Record | None,
+    record: ScheduleRecord | None,
     alive: Set[float],
     *,
     now: float,
@@ -206,7 +206,7 @@ def decide(
     The node has known the record for `known_s`, and `followed` it: it was there when the tick was decided.
     """
     if record is None:
-        return Decided(Record(tick=now), None)  # A new schedule: earlier ticks do not count.
+        return Decided(ScheduleRecord(tick=now), None)  # A new schedule: earlier ticks do not count.
     for run in record.runs:
         if run.status is RunStatus.RUNNING and run.tick not in alive:
             return _after_a_crash(policy, record, run, now, node)
@@ -230,7 +230,7 @@ def decide(
 
 
 def _compare_clocks(
-    schedule: Schedule, record: Record, *, now: float, node: str, known_s: float, followed: bool
+    schedule: Schedule, record: ScheduleRecord, *, now: float, node: str, known_s: float, followed: bool
 ) -> Wait | Decided | None:
     """Return what to do if this node's clock differs from that of the node that decided last."""
     theirs = record.at + known_s  # What their clock shows now, or more if all nodes were down meanwhile.
@@ -247,7 +247,7 @@ def _compare_clocks(
 
 def _decide_due(
     policy: JobPolicy,
-    record: Record,
+    record: ScheduleRecord,
     ticks: list[float],
     cut: bool,
     *,
@@ -283,7 +283,7 @@ def _decide_due(
     return Decided(_record(tick, [*runs, run]), run)
 
 
-def _after_a_crash(policy: JobPolicy, record: Record, dead: Run, now: float, node: str) -> Decided:
+def _after_a_crash(policy: JobPolicy, record: ScheduleRecord, dead: Run, now: float, node: str) -> Decided:
     if policy.crashed == "leave" or dead.attempt >= _MAX_ATTEMPTS:
         over = msgspec.structs.replace(dead, status=RunStatus.CRASHED, ended=now)
         return Decided(_replaced(record, dead, over), None, dead)
@@ -291,7 +291,9 @@ def _after_a_crash(policy: JobPolicy, record: Record, dead: Run, now: float, nod
     return Decided(_replaced(record, dead, again), again)
 
 
-def finished(record: Record, run: Run, now: float, error: str | None, tries: int = 1) -> Record | None:
+def finished(
+    record: ScheduleRecord, run: Run, now: float, error: str | None, tries: int = 1
+) -> ScheduleRecord | None:
     """Return the record with `run` done or failed; None if another node has taken the run over."""
     if run not in record.runs:
         return None
@@ -300,12 +302,12 @@ def finished(record: Record, run: Run, now: float, error: str | None, tries: int
     return _replaced(record, run, ended)
 
 
-def _replaced(record: Record, old: Run, new: Run) -> Record:
+def _replaced(record: ScheduleRecord, old: Run, new: Run) -> ScheduleRecord:
     return msgspec.structs.replace(
         record, runs=tuple(new if run is old or run == old else run for run in record.runs)
     )
 
 
-def _record(tick: float, runs: list[Run]) -> Record:
+def _record(tick: float, runs: list[Run]) -> ScheduleRecord:
     running = [run for run in runs[:-_KEEP] if run.status is RunStatus.RUNNING]
-    return Record(tick=tick, runs=(*running, *runs[-_KEEP:]))
+    return ScheduleRecord(tick=tick, runs=(*running, *runs[-_KEEP:]))

@@ -30,9 +30,9 @@ from .cron import Schedule, due
 from .machine import (
     Decided,
     JobPolicy,
-    Record,
     Run,
     RunStatus,
+    ScheduleRecord,
     ScheduleView,
     Wait,
     decide,
@@ -119,7 +119,7 @@ class Job:
         Raises `Conflict` if a run is under way, unless the policy allows overlaps.
         """
 
-        def request(record: Record, now: float) -> Record:
+        def request(record: ScheduleRecord, now: float) -> ScheduleRecord:
             if self.policy.overlap != "allow" and any(run.status is RunStatus.RUNNING for run in record.runs):
                 raise Conflict(f"{self.name!r} is running now", hint="try again when that run has ended")
             return msgspec.structs.replace(record, requested=round(now, 6))  # As exact as the key of a run.
@@ -127,19 +127,19 @@ class Job:
         await self._change(request)
 
     async def _pause(self, *, paused: bool) -> None:
-        def switch(record: Record, now: float) -> Record:
+        def switch(record: ScheduleRecord, now: float) -> ScheduleRecord:
             if record.paused == paused:
                 return record
             return msgspec.structs.replace(record, paused=paused, tick=max(record.tick, now))
 
         await self._change(switch)
 
-    async def _change(self, change: Callable[[Record, float], Record]) -> None:
+    async def _change(self, change: Callable[[ScheduleRecord, float], ScheduleRecord]) -> None:
         here = bound()
         key = f"{self.prefix(here)}record"
         async for _ in Attempts(here.entropy):
             entry, now = await here.store.get(key), here.clock.time()
-            record = change(Record(tick=now) if entry is None else read_record(entry.value), now)
+            record = change(ScheduleRecord(tick=now) if entry is None else read_record(entry.value), now)
             try:
                 await here.store.commit(
                     Commit((Put(key, _encode(record)),), (), (Check(key, version_of(entry)),))
@@ -259,20 +259,20 @@ class JobRunner:
 
     async def _begin(self, run: Run, record: Put, unchanged: Check) -> int:
         """Write the record together with a key for `run`, and start the function; return the version."""
-        session = await self._here.queues.sessions.current()
+        node_lease = await self._here.queues.node_leases.current()
         key = self._key(run)
-        commit = Commit((record, Put(key, b"", session.lease)), (), (unchanged, Check(key, ABSENT)))
-        version = await session.commit(key, commit)
+        commit = Commit((record, Put(key, b"", node_lease.id)), (), (unchanged, Check(key, ABSENT)))
+        version = await node_lease.commit(key, commit)
         self._view.alive[run.tick] = version
         # Runs that may overlap do not end each other's right to write.
         fence = f"{self._prefix}run" if self._job.policy.overlap != "allow" else None
-        tick = Tick(self._job.name, session, key, version, fence=fence)
+        tick = Tick(self._job.name, node_lease, key, version, fence=fence)
         tick.due, tick.attempt = run.tick, run.attempt
         running = asyncio.create_task(self._run(run, tick), name=f"coterie-schedule-{self._job.name}")
         self._runs.append(running)
         running.add_done_callback(self._runs.remove)
         tick.when_lost(lambda: _cancel(running))
-        session.attach(key, tick.lose, version)  # Calls `lose` at once if the lease was lost meanwhile.
+        node_lease.attach(key, tick.lose, version)  # Calls `lose` at once if the lease was lost meanwhile.
         return version
 
     def _decide(self, now: float) -> Wait | Decided:
@@ -330,7 +330,7 @@ class JobRunner:
                 if isinstance(error, asyncio.CancelledError) and task.cancelling():
                     # The lease was lost, or the node leaves. Other nodes find a run without its key.
                     if not tick.reason:
-                        tick.session.delete(tick.key)
+                        tick.node_lease.delete(tick.key)
                     tick.end()
                     raise
                 failure = redact(f"{type(error).__name__}: {error}")
@@ -341,7 +341,7 @@ class JobRunner:
                 else:
                     _log.warning("%r failed; retrying in %g s: %s", name, pause_s, failure, exc_info=cause)
             CURRENT.get().span = None
-        tick.session.detach(tick.key)
+        tick.node_lease.detach(tick.key)
         tick.end()
         while True:
             if await self._finish(run, tick, failure, tries, execution.records):
@@ -369,7 +369,7 @@ class JobRunner:
                 put, check = Put(key, _encode(ended)), Check(key, entry.version)
                 await here.store.commit(Commit((put,), (tick.key, *journal[:_MAX_DELETED]), (check,)))
         except (Conflict, Unavailable):
-            return tick.session.ended
+            return tick.node_lease.ended
         return True
 
 

@@ -7,17 +7,17 @@ from typing import Any
 
 from counters import keyed as app
 
-from coterie.calls.services.ledger import ReplyLedger
+from coterie.calls.services.replies import Replies
 
 __all__ = ["app"]
 
-_run = getattr(ReplyLedger, "right_run", ReplyLedger.run)  # Every host imports this, and all share Coterie.
+_run = getattr(Replies, "right_run", Replies.run)  # Every host imports this, and all share Coterie.
 
 
-async def run(self: ReplyLedger, method: Any, key: str, arguments: Any, work: Any) -> bytes:
+async def run(self: Replies, method: Any, key: str, arguments: Any, work: Any) -> bytes:
     reply: bytes = await _run(self, method, uuid.uuid4().hex, arguments, work)
     return reply
 
 
-ReplyLedger.right_run = _run  # type: ignore[attr-defined]
-ReplyLedger.run = run  # type: ignore[method-assign]
+Replies.right_run = _run  # type: ignore[attr-defined]
+Replies.run = run  # type: ignore[method-assign]

@@ -7,15 +7,17 @@ from typing import Any
 from coordinated import locked as app
 
 from coterie.state.coordination import Lease
-from coterie.state.coordination.session import Session
+from coterie.state.coordination.node_lease import NodeLease
 
 __all__ = ["app"]
 
 if "same" not in Lease.__init__.__name__:  # Each host loads this module.
     begin = Lease.__init__
 
-    def same_tokens(self: Lease, name: str, session: Session, key: str, token: int, **others: Any) -> None:
-        begin(self, name, session, key, 1, **others)
+    def same_tokens(
+        self: Lease, name: str, node_lease: NodeLease, key: str, token: int, **others: Any
+    ) -> None:
+        begin(self, name, node_lease, key, 1, **others)
 
     Lease.__init__ = same_tokens  # type: ignore[method-assign,assignment]
     Lease.checks = property(lambda self: ())  # type: ignore[assignment,method-assign]

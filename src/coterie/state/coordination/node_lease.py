@@ -4,8 +4,8 @@ One lease serves all locks of a node, so a free lock costs one commit. It is gra
 for a lock, and given back when the node has held nothing for a while.
 
 A commit without an answer may still reach the Store later, so looking whether its entry is there proves
-nothing. The session therefore uses its lease for nothing new, and revokes it as soon as it holds nothing else
-under it: from then on the Store refuses the commit. Until then the session looks for the entry at each
+nothing. The node therefore uses that lease for nothing new, and revokes it as soon as it holds nothing else
+under it: from then on the Store refuses the commit. Until then it looks for the entry at each
 renewal and deletes it, since it would hold up a lock that nobody uses.
 """
 
@@ -25,12 +25,12 @@ from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit, Store, version_of
 
-__all__ = ["Session", "Sessions"]
+__all__ = ["NodeLease", "NodeLeases"]
 
 T = TypeVar("T")
 
 _IDLE_RENEWALS = 10
-"""After this many renewals in a row with nothing held, a session gives its lease back."""
+"""After this many renewals in a row with nothing held, the lease is given back."""
 _MAX_KEYS = 100
 """How many keys one commit names."""
 
@@ -38,19 +38,19 @@ _MAX_KEYS = 100
 class _Member(msgspec.Struct, frozen=True):
     on_lost: Callable[[str], None]
     version: int | None
-    """Of the entry, if the session is to look whether somebody has deleted it."""
+    """Of the entry, if each renewal is to look whether somebody has deleted it."""
 
 
-class Session:
+class NodeLease:
     """One lease, and the entries that live under it, each with a function to call when it is lost."""
 
     def __init__(self, store: Store, lease: StoreLease) -> None:
-        self.lease: int = lease.id
+        self.id: int = lease.id
         self.usable: bool = True
         """Whether new entries may be written under the lease."""
         self.ended: bool = False
         self.lost: int = 0
-        """How many entries were held or awaited when the session ended."""
+        """How many entries were held or awaited when the lease ended."""
         self._store = store
         self._lease = lease
         self._members: dict[str, _Member] = {}
@@ -68,7 +68,7 @@ class Session:
     async def commit(self, key: str, commit: Commit) -> int:
         """Make a commit that writes `key` under the lease, and return its version.
 
-        If the Store does not say whether it was applied, the session sees to it that the entry is deleted.
+        If the Store does not say whether it was applied, the entry is deleted as soon as it appears.
         """
         try:
             return await self._store.commit(commit)
@@ -187,13 +187,13 @@ class Session:
         for key in sorted(self._unconfirmed):
             entry = await self._store.get(key)
             # An entry under another lease is that of a later attempt.
-            if entry is not None and entry.lease == self.lease:
+            if entry is not None and entry.lease == self.id:
                 with suppress(Conflict):
                     await self._store.commit(Commit((), (key,), (Check(key, entry.version),)))
 
 
-class Sessions:
-    """The session for new entries, and older ones for as long as something is held under them."""
+class NodeLeases:
+    """The lease for new entries, and older ones for as long as something is held under them."""
 
     def __init__(self, store: Store, clock: Clock, entropy: Entropy, lease_s: float) -> None:
         self._store = store
@@ -201,32 +201,32 @@ class Sessions:
         self._lease_s = lease_s
         self._background = Background(entropy.random)
         self._granting = asyncio.Lock()
-        self._all: list[Session] = []
+        self._all: list[NodeLease] = []
         self._lost = 0
         self._closed = False
 
     @property
     def lost(self) -> int:
         """How many entries were lost with their lease so far."""
-        return self._lost + sum(session.lost for session in self._all)
+        return self._lost + sum(node_lease.lost for node_lease in self._all)
 
-    async def current(self) -> Session:
-        """Return the session to use now. Raises `Unavailable` when a lease is needed and not granted."""
+    async def current(self) -> NodeLease:
+        """Return the lease to use now. Raises `Unavailable` when a lease is needed and not granted."""
         async with self._granting:
             self._check_open()
             if self._all and self._all[-1].usable and self._all[-1].valid:
                 return self._all[-1]
             self._lost = self.lost
-            self._all = [session for session in self._all if not session.ended]
+            self._all = [node_lease for node_lease in self._all if not node_lease.ended]
             lease = await StoreLease.grant(self._store, self._clock, self._lease_s)
             if self._closed:
                 with suppress(CoterieError):  # Then it expires.
                     await lease.revoke()
             self._check_open()
-            session = Session(self._store, lease)
-            self._all.append(session)
-            self._background.run("the lease of what this node holds", session.keep)
-            return session
+            node_lease = NodeLease(self._store, lease)
+            self._all.append(node_lease)
+            self._background.run("the lease of what this node holds", node_lease.keep)
+            return node_lease
 
     def _check_open(self) -> None:
         if self._closed:
@@ -234,14 +234,14 @@ class Sessions:
 
     async def release(self) -> None:
         """Give everything back: what this node held is free when this returns."""
-        held = [session for session in self._all if not session.ended]
+        held = [node_lease for node_lease in self._all if not node_lease.ended]
         await self.close()
-        await asyncio.gather(*(session.revoke() for session in held))
+        await asyncio.gather(*(node_lease.revoke() for node_lease in held))
 
     async def close(self) -> None:
         """Stop without a word to the Store, as a crash would. Idempotent."""
         self._closed = True
-        sessions, self._all = self._all, []
-        for session in sessions:
-            session.lose("the node stops")
+        node_leases, self._all = self._all, []
+        for node_lease in node_leases:
+            node_lease.lose("the node stops")
         await self._background.stop()

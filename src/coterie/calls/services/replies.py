@@ -53,7 +53,7 @@ from ..resilience.keys import check_key
 from .registry import ErrorRegistry
 from .spec import DIGEST_BYTES, MethodSpec
 
-__all__ = ["MAX_ENDINGS", "ReplyLedger", "is_retained"]
+__all__ = ["MAX_ENDINGS", "Replies", "is_retained"]
 
 _log = logging.getLogger("coterie.services")
 
@@ -65,7 +65,7 @@ _LATE_S = 10.0
 """How long a commit without an answer may still take effect: longer than any engine lets a commit take."""
 
 
-class _Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class _KeyRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The record of a key. It is a claim while `reply` and `failure` are None."""
 
     digest: bytes
@@ -84,7 +84,7 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Record).decode
+_decode = msgspec.msgpack.Decoder(_KeyRecord).decode
 
 
 def _scope() -> str:
@@ -96,7 +96,7 @@ def _scope() -> str:
 
 
 def is_retained(name: str, value: bytes) -> bool:
-    """Return whether an entry under the ledger's prefix outlives its node: a reply, or a step of a call."""
+    """Return whether an entry under the prefix of replies outlives its node: a reply, or a step of a call."""
     try:
         return name.startswith("~") or _decode(value).kept
     except UNREADABLE:
@@ -120,7 +120,7 @@ class _Ending:
         stored: str,
         claim: str,
         version: int | None,
-        final: _Record | None,
+        final: _KeyRecord | None,
         *,
         until: float = -math.inf,
         journal: tuple[str, ...] = (),
@@ -136,7 +136,7 @@ class _Ending:
         """The records of the steps, which nobody needs once the reply is kept."""
 
 
-class ReplyLedger:
+class Replies:
     """The replies of an app's idempotent methods, on one node.
 
     A duplicate takes over from a dead node after `claim_s`. Replies are kept for at least `retention_s`.
@@ -198,7 +198,7 @@ class ReplyLedger:
         while True:
             self._claims += 1  # From now on the lease is renewed.
             try:
-                claim = _Record(digest, self._entropy.identifier())
+                claim = _KeyRecord(digest, self._entropy.identifier())
                 version = await self._claim(stored, claim)
                 if version is not None:
                     self.events.add((method.target, "run"))
@@ -229,7 +229,7 @@ class ReplyLedger:
         """How many claims have ended that the Store does not know of yet."""
         return len(self._endings)
 
-    async def _claim(self, stored: str, claim: _Record) -> int | None:
+    async def _claim(self, stored: str, claim: _KeyRecord) -> int | None:
         """Claim a key and return the version of the claim, or None if there is a record already."""
         if len(self._endings) >= MAX_ENDINGS:
             raise Unavailable(
@@ -255,14 +255,14 @@ class ReplyLedger:
                     error.outcome = Outcome.NOT_APPLIED  # The method did not run.
                 raise
 
-    def _delete_later(self, stored: str, claim: _Record) -> None:
+    def _delete_later(self, stored: str, claim: _KeyRecord) -> None:
         """Delete a claim that the Store may or may not have taken."""
         self._end_later(_Ending(stored, claim.claim, None, None, until=self._time() + _LATE_S))
 
     async def _run(
         self,
         stored: str,
-        claim: _Record,
+        claim: _KeyRecord,
         version: int,
         execution: Execution,
         work: Callable[[Execution], Coroutine[Any, Any, bytes]],
@@ -280,7 +280,7 @@ class ReplyLedger:
                 self._end_later(ending)
             raise
         else:
-            final = _Record(claim.digest, claim.claim, reply, None, save_session())
+            final = _KeyRecord(claim.digest, claim.claim, reply, None, save_session())
             ending = _Ending(stored, claim.claim, version, final, journal=execution.records)
             if not await self._end(ending):
                 raise self._not_kept(stored)
@@ -293,15 +293,15 @@ class ReplyLedger:
         if not running.cancelled():
             running.exception()  # The caller may have left, and the loop logs errors that nobody reads.
 
-    def _failed(self, claim: _Record, error: BaseException) -> _Record | None:
+    def _failed(self, claim: _KeyRecord, error: BaseException) -> _KeyRecord | None:
         undone = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
         if undone or self._errors.find(error) is None:
             return None  # Not an answer: the next call runs the method again.
         sent = self._errors.to_failure(error)
         failure = (sent.code, sent.message, sent.hint, sent.outcome.value, sent.detail)
-        return _Record(claim.digest, claim.claim, None, failure, save_session())
+        return _KeyRecord(claim.digest, claim.claim, None, failure, save_session())
 
-    async def _settled(self, method: MethodSpec, stored: str, digest: bytes) -> _Record | None:
+    async def _settled(self, method: MethodSpec, stored: str, digest: bytes) -> _KeyRecord | None:
         """Wait for the reply of another call; return its record, or None if the claim is gone without one."""
         waited = False
         async with self._store.watch(stored) as batches:
@@ -333,7 +333,7 @@ class ReplyLedger:
             hint="call it again with the same key: you get the first reply, or the method runs again",
         )
 
-    def _replayed(self, record: _Record) -> bytes:
+    def _replayed(self, record: _KeyRecord) -> bytes:
         load_session(record.seen)
         if record.failure is not None:
             code, message, hint, outcome, detail = record.failure
@@ -395,7 +395,7 @@ class ReplyLedger:
 
     def _wake(self) -> None:
         if not self._closed and (self._keeper is None or self._keeper.done()):
-            self._keeper = self._background.run("the ledger of replies", self._keep)
+            self._keeper = self._background.run("keeping the claims of idempotent calls", self._keep)
 
     async def _keep(self) -> None:
         """Renew the lease of the claims and end those that have to end, for as long as there are any."""
@@ -456,13 +456,13 @@ class ReplyLedger:
         await self._background.stop()
 
 
-def _without_reply(final: _Record, error: TooLarge) -> _Record:
+def _without_reply(final: _KeyRecord, error: TooLarge) -> _KeyRecord:
     message = f"the first reply cannot be repeated: {error.message}"
     failure = (TooLarge.code, message, "", Outcome.UNKNOWN.value, b"")
-    return _Record(final.digest, final.claim, None, failure)
+    return _KeyRecord(final.digest, final.claim, None, failure)
 
 
-def _read(stored: str, value: bytes) -> _Record:
+def _read(stored: str, value: bytes) -> _KeyRecord:
     try:
         return _decode(value)
     except UNREADABLE as error:
