@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coterie import App, InvalidConfiguration
+from coterie import App
+from coterie.errors import InvalidConfiguration
 from coterie.kernel import NodeConfig
 
 INSTEAD = "one database; topics and actors still shard"
