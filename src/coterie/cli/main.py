@@ -58,7 +58,6 @@ _COMMANDS = {
     "lab": ("lab", "Run clusters of real engines on this machine."),
     "key": ("key", "Make a cluster key, with which nodes on several hosts connect by mutual TLS."),
     "ca": ("ca", "Issue, revoke and roll the certificates of hosts."),
-    "join": ("join", "Get a certificate for this host, with a join token."),
     "can": ("can", "Say what a principal may do, and why."),
     "api-keys": ("api_keys", "Create, list and revoke API keys."),
     "login": ("login", "Print a link that logs a browser in."),

@@ -23,6 +23,7 @@ from .output import echo
 from .program import program_error
 
 __all__ = [
+    "REMOVED_COMMANDS",
     "SOURCE_VARIABLE",
     "Command",
     "F",
@@ -108,7 +109,6 @@ _ENGINE = (
     ),
 )
 _NODE = (
-    click.option("--ca", metavar="FILE", help="The CA's file, if this node issues certificates."),
     click.option("--listen", metavar="HOST:PORT", help="Where it listens for other nodes; or unix:/path."),
     click.option(
         "--advertise", metavar="HOST[:PORT]", help="Where other nodes reach it, if not at --listen."
@@ -192,12 +192,24 @@ class Command(click.Command):
             formatter.write(f"\n{self.epilog}\n")
 
 
+_ISSUE_INSTEAD = "run `coterie ca issue` where the CA is, and copy the files to the host"
+REMOVED_COMMANDS = {
+    "coterie join": _ISSUE_INSTEAD,
+    "coterie ca token": _ISSUE_INSTEAD,
+    "coterie ca tokens": _ISSUE_INSTEAD,
+    "coterie ca revoke": "there are no join tokens; `coterie ca deny` revokes a host",
+}
+"""The commands that no longer exist, each with what to use instead."""
+
+
 class Group(click.Group):
     """A group of commands that knows what a mistyped one may have been."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        if (command := f"{ctx.command_path} {args[0]}") in REMOVED_COMMANDS:
+            raise InvalidArgument(f"`{command}` was removed", hint=REMOVED_COMMANDS[command])
         names = self.list_commands(ctx)
         if args[0] not in names and not args[0].startswith("-"):
             near = most_similar(args[0], names)

@@ -1,4 +1,4 @@
-"""Keeps a node's certificate files current. Only a node that has such files loads this module."""
+"""Follows a node's certificate files, and the revocations. Needs the extra `security`."""
 
 from __future__ import annotations
 
@@ -6,19 +6,17 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 from ..errors import CoterieError, InvalidConfiguration, PermissionDenied
-from ..kernel import Runtime, follow
+from ..kernel import Runtime
 from ..kernel.membership import MembershipBlock
 from ..kernel.telemetry import Family, gauge
-from ..ports.background import Background, backoff_s
-from ..ports.store import Batch
-from ..security.pki.authority import BACKDATE_S, Authority
+from ..ports.background import Background
+from ..security.pki.authority import BACKDATE_S
 from ..security.pki.certificates import ROOT_PREFIX, roots_of
 from ..security.pki.credentials import FileCredentials, utc
-from ..security.pki.enrollment import Enrollment, Trust
+from ..security.pki.revocation import follow_denied
 from .tls import TlsBlock
 
 __all__ = ["CertificateBlock"]
@@ -29,51 +27,36 @@ _ROOT_WARNING_S = 180 * 86400.0
 
 
 class CertificateBlock(TlsBlock):
-    """Reloads and renews the certificate, follows revocations, and issues certificates if it holds the CA."""
+    """Reloads the certificate when its files change, follows revocations, and warns before an expiry."""
 
     credentials: FileCredentials
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        ports, app = runtime.ports, runtime.app.name
-        self._time = ports.clock.time
-        self._background = Background(ports.entropy.random, longest_pause_s=5.0)
-        self._enrollment = Enrollment(runtime)
-        self._trust = Trust(app)
-        self.credentials.denied = self._trust.denied
-        self._ca = runtime.config.ca_file(app)
-        self._issues = runtime.node and bool(runtime.config.ca or self._ca.exists())
-        self._renew_at = 0.4 + 0.2 * ports.entropy.random()
-        """The share of its lifetime after which a certificate is renewed."""
+        self._time = runtime.ports.clock.time
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
         self._replicates = runtime.node and "replication" in runtime.app.features
         self._failures: dict[str, str] = {}
 
     async def open(self) -> None:
-        await self._background.start("coterie-tls-trust", self._follow_trust)
-        if self._issues:
-            Authority.load(self._ca)
-            self._background.run("coterie-tls-issuer", partial(self._enrollment.serve, self._ca))
-        if self._renewable and self._age > 1:
-            await self._renew()
+        await self._background.start("coterie-tls-trust", self._follow_revocations)
         offline = self.runtime.ports.connected is not None
         if self.runtime.node and (reasons := list(self._problems(offline=offline))):
             raise InvalidConfiguration(
-                "; ".join((*reasons, *self._failures.values())),
+                "; ".join(reasons),
                 hint=f"check the clock, or put a new certificate into {self.credentials.directory}",
             )
         self._background.run("coterie-tls-files", self._watch_files)
-        self._background.run("coterie-tls-renewal", self._keep_renewing)
 
     async def close(self) -> None:
         await self._background.stop()
 
-    async def _follow_trust(self, ready: Callable[[], None]) -> None:
-        def apply(batch: Batch) -> None:
-            self._trust.apply(batch)
-            self.credentials.notify()
+    async def _follow_revocations(self, ready: Callable[[], None]) -> None:
+        def apply(denied: frozenset[str]) -> None:
+            self.credentials.deny(denied)
             ready()
 
-        await follow(self.runtime.ports.store, self._trust.prefix, apply)
+        await follow_denied(self.runtime.ports.store, self.runtime.app.name, apply)
 
     async def _watch_files(self) -> None:
         while True:
@@ -84,60 +67,36 @@ class CertificateBlock(TlsBlock):
                 with self._reported("replication"):
                     if why := self.credentials.out_of_date(self.credentials.contexts().certificate):
                         raise PermissionDenied(f"{why}; this node works alone until it has a new one")
-            if self._issues:
-                with self._reported("issuing"):
-                    ca = Authority.load(self._ca)
-                    if self._outdated(ca.fingerprints) and not await self._enrollment.publish(ca):
-                        raise InvalidConfiguration(f"{self._ca} is outdated; copy the CA's current file here")
-
-    async def _keep_renewing(self) -> None:
-        attempts = 0
-        while True:
-            due = self._age > self._renew_at or self._outdated(self.credentials.contexts().roots)
-            if due and self._renewable:
-                await self._renew()
-                attempts += 1
-            else:
-                self._failures.pop("renewal", None)
-                attempts = 0
-            await asyncio.sleep(backoff_s(attempts, first_s=_POLL_S, longest_s=15.0))
-
-    async def _renew(self) -> None:
-        with self._reported("renewal"):
-            await self._enrollment.renew(self.credentials)
 
     @contextmanager
     def _reported(self, activity: str) -> Iterator[None]:
         """Log a failure once, and show it in the status until the activity succeeds."""
         try:
             yield
-        except (CoterieError, OSError) as error:
-            text = f"{activity} failed: {getattr(error, 'message', error)}"
+        except CoterieError as error:
+            text = f"{activity} failed: {error.message}"
             if activity not in self._failures:
                 _log.warning("%s", text)
             self._failures[activity] = text
         else:
             self._failures.pop(activity, None)
 
-    def _outdated(self, roots: Iterable[str]) -> bool:
-        return bool(self._trust.roots) and self._trust.roots != set(roots)
-
     @property
-    def _renewable(self) -> bool:
+    def _from_own_ca(self) -> bool:
         return self.credentials.contexts().certificate.issuer.startswith(ROOT_PREFIX)
 
     @property
     def _age(self) -> float:
         """The share of the certificate's lifetime that has passed."""
         certificate = self.credentials.contexts().certificate
-        issued = certificate.not_before + (BACKDATE_S if self._renewable else 0)
+        issued = certificate.not_before + (BACKDATE_S if self._from_own_ca else 0)
         return (self._time() - issued) / max(1.0, certificate.not_after - issued)
 
     def _warnings(self) -> Iterator[str]:
         yield from self._failures.values()
         if self._age > 0.75:
             yield "the certificate has less than a quarter of its lifetime left"
-        if not self._renewable:  # Many a PKI issues certificates that outlive their intermediate.
+        if not self._from_own_ca:  # Many a PKI issues certificates that outlive their intermediate.
             leaf = self.credentials.contexts().certificate
             for each in roots_of(self.credentials.chain).values():
                 if each.not_after < leaf.not_after:
@@ -151,7 +110,7 @@ class CertificateBlock(TlsBlock):
         return self._problems(offline=offline)
 
     def _problems(self, *, offline: bool) -> Iterator[str]:
-        """A node that is `offline` cannot renew, but its own replicas work. Its peers still refuse it."""
+        """A node that is `offline` may have an expired certificate: its own replicas still work."""
         try:
             self.credentials.check(self.credentials.contexts().certificate, dates=not offline)
         except PermissionDenied as error:
@@ -164,8 +123,7 @@ class CertificateBlock(TlsBlock):
             "expires": utc(contexts.certificate.not_after),
             "issued_by": contexts.certificate.issuer,
             "trusts": " and ".join(root.identity for root in contexts.roots.values()),
-            "role": "issuer" if self._issues else "",
-            "denies": " and ".join(sorted(self._trust.denied)),
+            "denies": " and ".join(sorted(self.credentials.denied)),
             "warning": "; ".join(self._warnings()),
         }
         return {name: value for name, value in status.items() if value}

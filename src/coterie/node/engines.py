@@ -65,7 +65,7 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
         return None
     directory = config.certificate_directory(app)
     peers, members = (each.replace(",", " ").split() for each in (config.tls_peers, config.tls_members))
-    if config.certificates or config.ca or peers or members or (directory / "tls.crt").exists():
+    if config.certificates or peers or members or (directory / "tls.crt").exists():
         from ..security.pki.credentials import FileCredentials
 
         return FileCredentials(directory.absolute(), peers, members=members, clock=clock)

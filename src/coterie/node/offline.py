@@ -21,6 +21,7 @@ from ..kernel import Declarations, NodeConfig, follow, read_all
 from ..ports import Engine, Entropy, Log, LogGuarantees, Store, StoreGuarantees, mask_url
 from ..ports.background import Background, wait_at_most
 from ..ports.store import Batch, Change, Entry, Page, Watch
+from ..security.pki.revocation import denied_prefix
 from ..state.coordination.settings import Settings
 from ..state.merged.directories import replicas_directory
 from ..state.merged.journal import sync_directory
@@ -57,7 +58,7 @@ class OfflineStart:
         self._connect = connect
         self._url = mask_url(config.store or config.engine_url(app.name))
         self._path = replicas_directory(app.name, config) / ".engine"
-        self._prefixes = [f"{app.name}/ca/trust/"]
+        self._prefixes = [denied_prefix(app.name)]
         self._prefixes += [f"{app.name}/config/{name}/newest" for name in app.declared(Settings)]
         if "sessions" in app.features:
             self._prefixes.append(f"{app.name}/session-key")

@@ -70,13 +70,17 @@ class Hosts:
     async def deposit(self, what: str, host: str = "client", **settings: str) -> Any:
         return await self.coterie(host, "call", "Vault.deposit", json.dumps({"what": what}), **settings)
 
-    async def enroll(self, *hosts: str) -> None:
-        """Start a node with a new CA on `one`, and let `hosts` join."""
+    async def issue(self, *hosts: str) -> None:
+        """Give each of `hosts` a new certificate from the CA on `one`."""
+        for host in hosts:
+            out = f"../{host}/.coterie/vault.tls"
+            assert "identity" in await self.coterie("one", "ca issue", host, "--out", out)
+
+    async def certify(self, *hosts: str) -> None:
+        """Start a node with a new CA on `one`, and give certificates to `hosts`."""
         await self.coterie("one", "ca init", "--name", "one")
         await self.node("one")
-        token = await self.coterie("one", "ca token", "--uses", "9")
-        for host in hosts:
-            assert "identity" in await self.coterie(host, "join", token["token"], "--name", host)
+        await self.issue(*hosts)
 
     def log(self, host: str) -> str:
         return (self.directory / host / "log").read_text()

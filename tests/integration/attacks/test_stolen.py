@@ -1,4 +1,4 @@
-"""An attacker with a node's files, with a join token, or with the cluster's old key."""
+"""An attacker with a node's files or with the cluster's old key."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def intrude(hosts: Hosts, admitted: asyncio.Event) -> str:
 
 
 async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) -> None:
-    await hosts.enroll("two", "client")
+    await hosts.certify("two", "client")
     shutil.copytree(hosts.directory / "two/.coterie/vault.tls", hosts.directory / "loot")
     admitted = asyncio.Event()
     staying = asyncio.ensure_future(intrude(hosts, admitted))
@@ -54,19 +54,6 @@ async def test_a_stolen_node_is_shut_out_when_denied_or_expired(hosts: Hosts) ->
     await hosts.logged("one", "certificate has expired")
 
 
-async def test_a_stolen_token_allows_no_more_than_it_says(hosts: Hosts) -> None:
-    await hosts.enroll()
-    token = (await hosts.coterie("one", "ca token", "--names", "web-*"))["token"]
-    assert (
-        "not for 'one'"
-        in (await hosts.coterie("attacker", "join", token, "--name", "one"))["error"]["message"]
-    )
-    assert "identity" in await hosts.coterie("two", "join", token, "--name", "web-1")
-    assert (
-        "used up" in (await hosts.coterie("attacker", "join", token, "--name", "web-1"))["error"]["message"]
-    )
-
-
 async def test_the_old_key_is_worthless_after_a_move_to_the_ca(hosts: Hosts) -> None:
     old = await hosts.node("two", cluster_key=KEY)
     await hosts.coterie("one", "ca init", "--from-key", "--name", "one", cluster_key=KEY)
@@ -75,10 +62,12 @@ async def test_the_old_key_is_worthless_after_a_move_to_the_ca(hosts: Hosts) -> 
     assert "two" in (await hosts.coterie("one", "ca roll", "--finish"))["error"]["message"]
     await asyncio.to_thread(old.communicate)
     assert await hosts.deposit("gold", cluster_key=KEY) == ["gold"]
+    await hosts.issue("one")
     while "error" in await hosts.coterie("one", "ca roll", "--finish"):
         pass
+    await hosts.issue("one")
     while "error" not in (answer := await hosts.deposit("lead", "attacker", cluster_key=KEY)):
-        pass  # The node has yet to renew.
+        pass  # The node has yet to read its new files.
     assert "not from a trusted authority" in answer["error"]["message"]
-    await hosts.coterie("one", "ca issue", "client", "--out", "../client/.coterie/vault.tls")
+    await hosts.issue("client")
     assert "silver" in await hosts.deposit("silver")

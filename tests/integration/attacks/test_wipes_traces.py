@@ -139,18 +139,14 @@ def coterie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     return run
 
 
-def test_the_ca_records_its_commands_and_no_token(coterie: Any) -> None:
+def test_the_ca_records_its_commands(coterie: Any) -> None:
     Path("plain_shop.py").write_text("from coterie import App\napp = App('shop')")
     coterie("ca init plain_shop.py --name one")
     coterie("ca issue plain_shop.py laptop")
-    token = coterie("ca token plain_shop.py --names web-*")
-    assert [(each["id"], each["used"]) for each in coterie("ca tokens plain_shop.py")] == [(token["id"], 0)]
-    coterie(f"ca revoke plain_shop.py {token['token']}")
-    assert coterie("ca tokens plain_shop.py") == []
+    coterie("ca deny plain_shop.py laptop")
     assert [(each["target"], each["detail"]) for each in coterie("audit plain_shop.py")] == [
-        ("coterie ca issue", "name=laptop lifetime_s=86400.0"),
-        ("coterie ca token", f"lifetime_s=3600.0 id={token['id']} names=web-* uses=1"),
-        ("coterie ca revoke", f"id={token['id']}"),
+        ("coterie ca issue", "name=laptop lifetime_s=7776000.0"),
+        ("coterie ca deny", "name=laptop"),
     ]
 
 

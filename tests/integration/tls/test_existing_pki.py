@@ -12,7 +12,7 @@ import pytest
 from coterie import App, CoterieError
 from coterie.node import Node, NodeConfig
 from coterie.security.pki.certificates import parse_pem
-from coterie.security.pki.enrollment import Enrollment
+from coterie.security.pki.revocation import deny
 
 app = App("shop")
 
@@ -71,7 +71,7 @@ async def test_an_intermediate_is_replaced_and_revoked_without_the_root_s_key(tm
             while "warning" in node.facts().blocks["tls"]:
                 assert await shop.ping() == "pong"
                 await asyncio.sleep(0.05)
-        await Enrollment(node.runtime).deny("issuer:old")
+        await deny(node.runtime.ports.store, app.name, "issuer:old")
         while "denies" not in node.facts().blocks["tls"]:
             await asyncio.sleep(0.01)
         async with app.connect(config=host(tmp_path, "thief", "old")):

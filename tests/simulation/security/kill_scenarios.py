@@ -1,4 +1,4 @@
-"""A host loses power at the commit that the seed names, and starts again: joins, `rekey`, exported calls.
+"""A host loses power at the commit that the seed names, and starts again: `rekey` and exported calls.
 
 Each scenario returns the number of commits. With the seed 0, nobody dies.
 """
@@ -6,11 +6,8 @@ Each scenario returns the number of commits. With the seed 0, nobody dies.
 from __future__ import annotations
 
 import asyncio
-import socket
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 from mutation import mutate
@@ -19,7 +16,6 @@ from coterie import (
     App,
     CoterieError,
     EncryptionKeys,
-    PermissionDenied,
     Role,
     Transaction,
     Unavailable,
@@ -32,11 +28,6 @@ from coterie.engines.memory.watches import MemoryWatch
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
 from coterie.ports.store import Batch
-from coterie.ports.system import SystemEntropy
-from coterie.security.pki.authority import Authority, host_key
-from coterie.security.pki.certificates import public_keys
-from coterie.security.pki.credentials import write_private
-from coterie.security.pki.enrollment import Enrollment
 from coterie.security.rekey import _Rekeying, rekey
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports, run_node
@@ -76,44 +67,6 @@ async def retried(call: Callable[[], Awaitable[Any]], error: type[Exception] = U
             return await call()
         await asyncio.sleep(1)
     return await call()
-
-
-async def joining(world: World, engine: StandIn, victim: str) -> Killer:
-    """A token for one use admits its host, with an entry in the audit log, and nobody else."""
-    app, authority, ends = App("shop"), Authority.create(time.time(), SystemEntropy()), dict[str, str]()
-    token, folder = authority.token("shop", "*", 1, time.time() + 3600, SystemEntropy()), Path("/tls")
-
-    async def issuer() -> None:
-        authority.save(Path("/ca"))
-        async with opened(engine, app) as runtime:
-            await Enrollment(runtime).serve(Path("/ca"))
-
-    async def host() -> None:
-        async with opened(engine, app) as runtime:
-            try:
-                await retried(lambda: Enrollment(runtime).join(token, "web", folder))
-            except PermissionDenied as error:
-                ends[socket.gethostname()] = error.message
-            else:
-                assert public_keys((folder / "tls.crt").read_bytes()) == [
-                    host_key(folder, SystemEntropy()).public
-                ]
-                ends[socket.gethostname()] = "joined"
-
-    async with opened(engine, app) as runtime:
-        await Enrollment(runtime).register(token.claims)
-    killer = Killer(engine, victim)
-    await world.start("issuer", issuer)
-    for name in ("host", "thief"):
-        await world.start(name, host)
-        await asyncio.sleep(60)
-    assert ends == {"host": "joined", "thief": "the CA refused: the token is used up"}, ends
-    async with opened(engine, app) as runtime:
-        audit = Enrollment(runtime).audit
-        await audit.verify()
-        events = [each async for _, link in audit.newest_first() for each in link.events]
-        assert len({each.detail for each in events if each.action == "join" and each.allowed}) == 1
-    return killer
 
 
 async def rekeying(world: World, engine: StandIn, victim: str) -> Killer:
@@ -183,10 +136,8 @@ async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
     return killer
 
 
-SCENARIOS = {"host": joining, "issuer": joining, "operator": rekeying, "provider": exporting}
+SCENARIOS = {"operator": rekeying, "provider": exporting}
 MUTANTS = {
-    "host": (write_private, "os.fsync(directory)", "pass"),
-    "issuer": (Enrollment._answer, ", *use.puts)", ",)"),
     "operator": (_Rekeying._rewrite, "(unchanged,)", "()"),
     "provider": (ledger._scope, "call is None or", "True or"),
 }

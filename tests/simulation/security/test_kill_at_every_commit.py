@@ -1,4 +1,4 @@
-"""Joins, `rekey` and exported calls survive a loss of power at each of their commits."""
+"""`rekey` and exported calls survive a loss of power at each of their commits."""
 
 from __future__ import annotations
 

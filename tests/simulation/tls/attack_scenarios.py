@@ -34,7 +34,7 @@ from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials, NodeCredentials, node_identity
-from coterie.security.pki.enrollment import Enrollment
+from coterie.security.pki.revocation import deny
 from coterie.security.tenant_block import TenantBlock
 from coterie.testing.simulation import Violation, World
 
@@ -97,7 +97,7 @@ class Siege(Cluster):
             self.expected[SECRET] = range(1, 2)
             await post("a", self.keys["honest"], SECRET)
             await asyncio.sleep(10)
-            await Enrollment(runtime).deny(node_identity("coterie", app.name, "stolen"))
+            await deny(runtime.ports.store, app.name, node_identity("coterie", app.name, "stolen"))
             for number, node in enumerate(itertools.cycle(NODES)):
                 await self._deposit(runtime.channels[f"attacker:{PORTS[node]}"], node, f"{SECRET} {number}")
                 await asyncio.sleep(0.5)

@@ -20,12 +20,13 @@ from coterie.node.engines import open_credentials, open_wire
 from coterie.ports.context import CURRENT
 from coterie.ports.system import SystemEntropy
 from coterie.security.pki.authority import Authority
+from coterie.security.pki.certificates import roots_of
 from coterie.security.pki.credentials import NodeCredentials
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import open_ports
 from coterie.testing.simulation.standin import StandIn
 
-NODES, ISSUERS = ("a", "b", "c"), ("a", "b")
+NODES = ("a", "b", "c")
 LIFETIME_S = 120
 FAULTS = ("partition", "latency", "loss", "fragment", "reset", "pause", "kill", "crash", "engine")
 NO_CHECK_TIME = 0x200000
@@ -47,7 +48,7 @@ slow = app.client(Slow)
 
 
 class Cluster:
-    """Three nodes, two of which issue, and a client that always has calls and a stream under way."""
+    """Three nodes, and a client that always has calls and a stream under way."""
 
     def __init__(self, world: World) -> None:
         NodeCredentials.verify_flags |= NO_CHECK_TIME  # OpenSSL reads the real clock. Our own checks remain.
@@ -56,10 +57,12 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
         self.failures: list[str] = []
         self.calls = 0
+        self.neglected: set[str] = set()
+        """The hosts that get no new certificates."""
 
     async def start(self) -> None:
         await self.engine.start()
-        await self.operate(lambda: Authority.create(time.time(), SystemEntropy(), lifetime_s=LIFETIME_S))
+        await self.operate(lambda: Authority.create(time.time(), SystemEntropy()))
         for name in NODES:
             await self.world.start(name, self._node)
         await asyncio.sleep(5)
@@ -81,27 +84,36 @@ class Cluster:
         config = NodeConfig(
             name=name, listen=f"{name}:7400", data="/host", gossip_s=0, lease_s=10, **self.settings(name)
         )
-        if not Path("/host").exists():
-            directory = config.certificate_directory(app.name)
-            self.authority.issue_files(directory, app.name, name, time.time(), SystemEntropy())
+        issued = asyncio.Event()
+        issuing = asyncio.create_task(
+            self._keep_issuing(name, config.certificate_directory(app.name), issued)
+        )
         async with open_ports(self.engine) as ports, AsyncExitStack() as stack:
+            stack.callback(issuing.cancel)
+            await issued.wait()
             credentials = open_credentials(app.name, config, clock=ports.clock, entropy=ports.entropy)
             wire = open_wire(config, entropy=ports.entropy, credentials=credentials)
             stack.push_async_callback(wire.close)
             yield config, replace(ports, wire=wire, credentials=credentials)
 
+    async def _keep_issuing(self, name: str, directory: Path, issued: asyncio.Event) -> None:
+        """Do as an operator's script: write new files at half of their lifetime, and after a roll."""
+        authority, due = None, 0.0
+        while True:
+            if name not in self.neglected and (authority is not self.authority or time.time() > due):
+                authority, now = self.authority, time.time()
+                authority.issue_files(directory, app.name, name, now, SystemEntropy(), lifetime_s=LIFETIME_S)
+                due = now + LIFETIME_S / 2
+            issued.set()
+            await asyncio.sleep(2)
+
     async def _node(self) -> None:
         async with self.host() as (config, ports):
-            started, copied = False, None
             while True:
-                if config.name in ISSUERS and copied is not self.authority:
-                    copied = self.authority
-                    copied.save(config.ca_file(app.name))
-                if not started:
-                    with suppress(CoterieError):
-                        self.nodes[config.name] = Node(app, config, ports=ports)
-                        await self.nodes[config.name].start()
-                        started = True
+                with suppress(CoterieError):
+                    self.nodes[config.name] = Node(app, config, ports=ports)
+                    await self.nodes[config.name].start()
+                    await asyncio.Event().wait()
                 await asyncio.sleep(2)
 
     async def _client(self) -> None:
@@ -125,13 +137,13 @@ class Cluster:
 
     async def finish_roll_and_judge(self) -> None:
         """No call may fail from now on, and every node must end up with the new root alone."""
-        await self.operate(lambda: self.authority.finish_roll(time.time()))
+        await self.operate(self.authority.finish_roll)
         self.calls = 0
         await asyncio.sleep(LIFETIME_S + 10)
         if self.failures or self.calls < LIFETIME_S:
             raise Violation(f"{self.calls} calls succeeded, and these failed: {self.failures[:3]}")
         for name, node in self.nodes.items():
-            if list(node.runtime.ports.credentials.contexts().roots) != self.authority.fingerprints:
+            if node.runtime.ports.credentials.contexts().roots != roots_of(self.authority.bundle):
                 raise Violation(f"{name} does not trust the new root alone")
 
 
@@ -144,7 +156,7 @@ async def rotation_drops_no_call(world: World) -> None:
 
 
 async def a_replica_outlives_its_certificate(world: World) -> None:
-    """A node that is cut off stays ready, restarts, and later renews and merges by itself."""
+    """A node that is cut off stays ready, restarts, and merges once it has a new certificate."""
     visits, cluster = app.map("visits", Counter, consistency="eventual"), Cluster(world)
 
     def on(name: str, work: Any) -> asyncio.Task[Any]:
@@ -156,6 +168,7 @@ async def a_replica_outlives_its_certificate(world: World) -> None:
     await cluster.start()
     world.kill("client")
     world.partition("c")
+    cluster.neglected.add("c")
     await asyncio.sleep(LIFETIME_S + 10)
     assert not cluster.nodes["c"].ready()
     world.kill("c")
@@ -166,6 +179,7 @@ async def a_replica_outlives_its_certificate(world: World) -> None:
     assert "works alone until" in cluster.nodes["c"].runtime.status()["tls"]["warning"]
     await on("c", visits.put("home", 1))
     world.heal()
+    cluster.neglected.clear()
     await asyncio.sleep(45)
     assert await on("a", visits.get("home")) == 1
 
@@ -182,17 +196,15 @@ async def rotation_under_faults(world: World) -> None:
 
 
 async def every_certificate_expires(world: World) -> None:
-    """The issuers lose power for longer than any certificate lasts. The cluster recovers by itself."""
+    """Nobody issues for longer than any certificate lasts. With new files, no node needs a restart."""
     cluster = Cluster(world)
     await cluster.start()
-    for name in ISSUERS:
-        world.crash(name)
+    cluster.neglected = {*NODES, "client"}
     await asyncio.sleep(LIFETIME_S + 20)
     if not any("expired" in failure for failure in cluster.failures):
         raise Violation("expired certificates were accepted")
     await cluster.roll()
-    for name in ISSUERS:
-        world.restart(name)
+    cluster.neglected.clear()
     await asyncio.sleep(60)
     cluster.failures.clear()
     await cluster.finish_roll_and_judge()

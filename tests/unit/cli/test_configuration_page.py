@@ -79,13 +79,13 @@ EDGE = ("edge", "sync", "sync_every_s", "local_services")
     [
         EDGE,
         ("engine", "store", "log", "edge_maps"),
-        ("certificates", "ca", "tls", "tls_members", "tls_peers", *EDGE),
+        ("certificates", "tls", "tls_members", "tls_peers", *EDGE),
     ],
 )
 def test_each_setting_can_be_given_in_each_place(tmp_path: Path, without: tuple[str, ...]) -> None:
     values = {
         "name": "n", "engine": "sqlite:///a.db", "store": "sqlite:///b.db", "log": "sqlite:///c.db",
-        "certificates": "c", "ca": "c.ca", "tls": "always", "tls_peers": "*",
+        "certificates": "c", "tls": "always", "tls_peers": "*",
         "tls_members": "m", "audit_s": 1e7,
         "listen": "127.0.0.1:1", "http": "off", "data": "d", "cluster_key": "k" * 16, "http_token": "t",
         "lease_s": 7.0, "gossip_s": 0.25, "drain_s": 8.0, "replies_s": 9.0, "runs_s": 7200.0,

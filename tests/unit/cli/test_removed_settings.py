@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from coterie.cli.main import main
+from coterie.cli.options import REMOVED_COMMANDS
 from coterie.kernel.settings.config import OPTIONS, REMOVED
 
 
@@ -36,3 +37,11 @@ def test_a_removed_setting_says_what_to_use_instead(
     assert source in error["message"]
     assert error["hint"] == REMOVED[name]
     assert name not in OPTIONS
+
+
+@pytest.mark.parametrize("command", REMOVED_COMMANDS)
+def test_a_removed_command_says_what_to_use_instead(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main([*command.split()[1:], "shop:app", "--json"])
+    assert ended.value.code == 2
+    assert json.loads(capsys.readouterr().out)["error"]["hint"] == REMOVED_COMMANDS[command]

@@ -45,7 +45,12 @@ _SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=|,\s*(?:postgres|postgresql|sqlite)
 CONFIG_FILE = "coterie.toml"
 MIN_AUDIT_S = 30 * 86400
 
-REMOVED: dict[str, str] = {}
+REMOVED: dict[str, str] = {
+    "wire": "nodes call each other directly, at their --listen addresses; see docs/deploy.md#behind-nat",
+    "tunnel": "connect the hosts by a VPN, or run the one behind NAT as an edge node, with --edge",
+    "ca": "nodes do not issue certificates: run `coterie ca issue --ca FILE`, and copy the files to the host",
+    "join_token": "run `coterie ca issue` where the CA is, and copy the files to this host",
+}
 """The settings that no longer exist, each with what to use instead."""
 
 
@@ -73,8 +78,6 @@ class NodeConfig:
     """A secret that all nodes share, from `coterie key`. Between hosts it gives them mutual TLS."""
     certificates: str = ""
     """The directory with the host's certificate, key and roots; by default `<data>/<app>.tls`, if present."""
-    ca: str = ""
-    """The CA's file, on nodes that issue certificates; by default `<data>/<app>.ca`, if present."""
     tls: str = "auto"
     """`auto`; `always` for TLS on loopback too; `mesh` for none, if proxies encrypt the traffic already."""
     tls_members: str = ""
@@ -181,9 +184,9 @@ class NodeConfig:
     def _check_tls(self) -> None:
         if self.tls not in {"auto", "always", "mesh"}:
             raise InvalidConfiguration(f"tls must be auto, always or mesh, not {self.tls!r}")
-        if self.tls == "mesh" and (self.certificates or self.ca or self.tls == "always"):
+        if self.tls == "mesh" and (self.certificates or self.tls == "always"):
             raise InvalidConfiguration(
-                "certificates, ca and tls=always have no effect together with tls=mesh",
+                "certificates and tls=always have no effect together with tls=mesh",
                 hint="remove one side",
             )
         if self.tls == "mesh" and (self.tls_members or self.tls_peers):
@@ -200,6 +203,8 @@ class NodeConfig:
                 raise InvalidConfiguration(f"{name} must be between 0 and {most}, not {getattr(self, name)}")
 
     def _check_deployment(self) -> None:
+        if self.listen == "tunnel:0":
+            raise InvalidConfiguration("listen is tunnel:0, but tunnels were removed", hint=REMOVED["tunnel"])
         if not self.audit_s >= MIN_AUDIT_S:
             raise InvalidConfiguration(
                 f"audit_s must be at least {MIN_AUDIT_S} (30 days), not {self.audit_s}"
@@ -251,10 +256,6 @@ class NodeConfig:
     def certificate_directory(self, app: str) -> Path:
         """Return where the host's certificate is, or would be."""
         return Path(self.certificates or Path(self.data, f"{app}.tls"))
-
-    def ca_file(self, app: str) -> Path:
-        """Return where the CA's file is, or would be."""
-        return Path(self.ca or Path(self.data, f"{app}.ca"))
 
 
 def _check_address(name: str, address: str, *, off: bool) -> None:

@@ -1,9 +1,7 @@
-"""The certificate authority of `coterie ca`, and its join tokens. Times are seconds since 1970."""
+"""The certificate authority of `coterie ca`. Times are seconds since 1970."""
 
 from __future__ import annotations
 
-import base64
-import hmac
 import re
 from pathlib import Path
 
@@ -11,60 +9,15 @@ import msgspec
 
 from ...errors import Conflict, InvalidArgument, InvalidConfiguration
 from ...ports import Entropy
-from .certificates import Key, Root, fingerprint
+from .certificates import Key, Root
 from .credentials import CHAIN_FILE, DEFAULT_CLUSTER, KEY_FILE, ROOTS_FILE, node_identity, utc, write_private
 
-__all__ = ["BACKDATE_S", "Authority", "Claims", "JoinToken", "check_name", "host_key", "install"]
+__all__ = ["BACKDATE_S", "Authority", "check_name", "host_key"]
 
 BACKDATE_S = 3900.0
 """How long before its issue a certificate is valid, so that a clock that is an hour behind accepts it."""
-_ROOT_S = 3652 * 86400.0
-_TOKEN_PREFIX = "cj1_"  # noqa: S105 - it only says what kind of secret follows
-
-
-class Claims(msgspec.Struct, frozen=True, array_like=True):
-    """What a join token allows. `names` is a shell-style pattern."""
-
-    id: str
-    app: str
-    names: str
-    uses: int
-    not_after: int
-
-
-class JoinToken(msgspec.Struct, frozen=True, array_like=True):
-    """Lets a host and the CA authenticate each other. The secret is never sent or stored."""
-
-    claims: Claims
-    root: bytes
-    """The root's public key."""
-    secret: bytes
-
-    def __repr__(self) -> str:
-        return f"JoinToken({self.claims})"
-
-    @classmethod
-    def of(cls, claims: Claims, root: Root) -> JoinToken:
-        """Return the token for `claims`. An issuer computes it again to check a request."""
-        secret = hmac.digest(root.key.seed, b"join token" + msgspec.msgpack.encode(claims), "sha256")
-        return cls(claims, root.key.public, secret[:16])
-
-    @classmethod
-    def parse(cls, text: str) -> JoinToken:
-        try:
-            packed = base64.urlsafe_b64decode(text.strip().removeprefix(_TOKEN_PREFIX) + "==")
-            return msgspec.msgpack.decode(packed, type=cls)
-        except (ValueError, msgspec.DecodeError):
-            raise InvalidArgument(
-                "this is not a join token, or only a part of one", hint="`coterie ca token` prints one"
-            ) from None
-
-    def reveal(self) -> str:
-        return _TOKEN_PREFIX + base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip("=")
-
-    def prove(self, name: str, public: bytes) -> bytes:
-        """Return a proof of the secret that is good for this name and key only."""
-        return hmac.digest(self.secret, msgspec.msgpack.encode((name, public)), "sha256")
+_DAY_S = 86400.0
+_ROOT_S = 3652 * _DAY_S
 
 
 class Authority(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,21 +25,11 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: str
     """The SPIFFE trust domain."""
-    lifetime_s: float
-    """How long the certificates of nodes last."""
-    changed: float
-    """When the roots last changed. It tells an outdated copy of the file from the current one."""
     roots: tuple[Root, ...]
 
     @classmethod
     def create(
-        cls,
-        now: float,
-        entropy: Entropy,
-        *,
-        cluster: str = DEFAULT_CLUSTER,
-        lifetime_s: float = 86400.0,
-        cluster_key: str = "",
+        cls, now: float, entropy: Entropy, *, cluster: str = DEFAULT_CLUSTER, cluster_key: str = ""
     ) -> Authority:
         """Return a new CA. With `cluster_key`, its first root is the one that this key derives."""
         if not re.fullmatch(r"[a-z0-9._-]{1,255}", cluster):
@@ -94,7 +37,7 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
                 f"a cluster's name consists of a-z, 0-9, '.', '-' and '_', unlike {cluster!r}"
             )
         root = Root.derive(cluster_key) if cluster_key else _new_root(now, entropy)
-        return cls(cluster=cluster, lifetime_s=lifetime_s, changed=now, roots=(root,))
+        return cls(cluster=cluster, roots=(root,))
 
     @classmethod
     def load(cls, path: Path) -> Authority:
@@ -114,44 +57,42 @@ class Authority(msgspec.Struct, frozen=True, kw_only=True):
         """The roots that nodes should trust, as PEM."""
         return b"".join(root.pem for root in self.roots)
 
-    @property
-    def fingerprints(self) -> list[str]:
-        return [fingerprint(root.key.public) for root in self.roots]
-
-    def issue(self, app: str, name: str, public: bytes, now: float, lifetime_s: float = 0.0) -> bytes:
+    def issue(self, app: str, name: str, public: bytes, now: float, lifetime_s: float = _DAY_S) -> bytes:
         """Return a node's chain as PEM. During a roll, those who know only the old root accept it too."""
         *old, root = self.roots
         if root.not_after <= now:
             raise InvalidConfiguration(f"the root expired at {utc(root.not_after)}", hint="coterie ca roll")
         identity = node_identity(self.cluster, app, check_name(name))
-        leaf = root.issue(identity, public, now - BACKDATE_S, now + (lifetime_s or self.lifetime_s))
+        leaf = root.issue(identity, public, now - BACKDATE_S, now + lifetime_s)
         return leaf + b"".join(each.vouch_for(root) for each in old)
 
     def issue_files(
-        self, directory: Path, app: str, name: str, now: float, entropy: Entropy, *, lifetime_s: float = 0.0
+        self,
+        directory: Path,
+        app: str,
+        name: str,
+        now: float,
+        entropy: Entropy,
+        *,
+        lifetime_s: float = _DAY_S,
     ) -> bytes:
         """Write all that a node needs into `directory`, and return its chain."""
         chain = self.issue(app, check_name(name), host_key(directory, entropy).public, now, lifetime_s)
-        install(directory, chain, self.bundle)
+        write_private(directory / CHAIN_FILE, chain)
+        write_private(directory / ROOTS_FILE, self.bundle)
         return chain
-
-    def token(self, app: str, names: str, uses: int, not_after: float, entropy: Entropy) -> JoinToken:
-        return JoinToken.of(Claims(entropy.secret(8).hex(), app, names, uses, int(not_after)), self.roots[-1])
 
     def roll(self, now: float, entropy: Entropy) -> Authority:
         """Return the CA with a new root beside the old one."""
         if len(self.roots) > 1:
             raise Conflict("the last roll is not finished", hint="coterie ca roll TARGET --finish")
-        return self._with_roots(now, *self.roots, _new_root(now, entropy))
+        return msgspec.structs.replace(self, roots=(*self.roots, _new_root(now, entropy)))
 
-    def finish_roll(self, now: float) -> Authority:
+    def finish_roll(self) -> Authority:
         """Return the CA without its old root."""
         if len(self.roots) == 1:
             raise Conflict("no roll is under way", hint="begin one: coterie ca roll TARGET")
-        return self._with_roots(now, self.roots[-1])
-
-    def _with_roots(self, now: float, *roots: Root) -> Authority:
-        return msgspec.structs.replace(self, roots=roots, changed=max(now, self.changed + 1))
+        return msgspec.structs.replace(self, roots=self.roots[-1:])
 
 
 def _new_root(now: float, entropy: Entropy) -> Root:
@@ -176,9 +117,3 @@ def host_key(directory: Path, entropy: Entropy) -> Key:
         raise InvalidConfiguration(
             f"{path} is not a key that Coterie has made", hint="remove it, or use another directory"
         ) from error
-
-
-def install(directory: Path, chain: bytes, roots: bytes) -> None:
-    """Write a chain and its roots. After a crash in between, the node sees old roots and renews again."""
-    write_private(directory / CHAIN_FILE, chain)
-    write_private(directory / ROOTS_FILE, roots)

@@ -14,7 +14,6 @@ from ...ports.tls import Certificate
 
 try:
     from cryptography import x509
-    from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
     from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -30,13 +29,11 @@ __all__ = [
     "fingerprint",
     "parse_der",
     "parse_pem",
-    "public_keys",
     "roots_of",
-    "signed_by",
 ]
 
 ROOT_PREFIX = "Coterie root "
-"""How the names of our own roots begin. Nodes renew only the certificates that these have issued."""
+"""How the names of our own roots begin."""
 
 _PEM = serialization.Encoding.PEM
 _YEAR_2000, _YEAR_9999 = 946_684_800, 253_370_764_800
@@ -112,11 +109,6 @@ class Root(msgspec.Struct, frozen=True):
         """Return a node's certificate as PEM, in the form of an X.509-SVID. It never outlives the root."""
         return self._sign(identity.rpartition("/")[2][:64], public, not_before, not_after, identity=identity)
 
-    def issued(self, pem: bytes) -> bool:
-        """Return whether this root has signed the first certificate of `pem`."""
-        certificate = x509.load_pem_x509_certificate(pem)
-        return signed_by(self.key.public, certificate.signature, certificate.tbs_certificate_bytes)
-
     def _sign(self, name: str, public: bytes, not_before: float, not_after: float, *, identity: str) -> bytes:
         signer, subject_key, ca = self.key.private, Ed25519PublicKey.from_public_bytes(public), not identity
         content = repr((identity, public, int(not_before), int(not_after))).encode()
@@ -163,15 +155,6 @@ def _root_name(public: bytes) -> str:
     return ROOT_PREFIX + fingerprint(public)[:8]
 
 
-def signed_by(public: bytes, signature: bytes, message: bytes) -> bool:
-    """Return whether the holder of an Ed25519 key has signed `message`."""
-    try:
-        Ed25519PublicKey.from_public_bytes(public).verify(signature, message)
-    except (InvalidSignature, ValueError):
-        return False
-    return True
-
-
 @lru_cache(maxsize=256)  # Peers that reconnect show the same certificate.
 def parse_der(der: bytes) -> Certificate:
     """Return what a certificate says. Raises `ValueError`, as do the functions below."""
@@ -186,11 +169,6 @@ def parse_pem(pem: bytes) -> Certificate:
 def roots_of(pem: bytes) -> dict[str, Certificate]:
     """Return the certificates of a trust bundle by the fingerprints of their keys."""
     return {fingerprint(_public(each)): _describe(each) for each in x509.load_pem_x509_certificates(pem)}
-
-
-def public_keys(pem: bytes) -> list[bytes]:
-    """Return the public key of each certificate."""
-    return [_public(each) for each in x509.load_pem_x509_certificates(pem)]
 
 
 def _public(certificate: x509.Certificate) -> bytes:

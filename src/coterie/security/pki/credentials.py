@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
+from tempfile import NamedTemporaryFile, mkstemp
 from typing import ClassVar
 from urllib.parse import quote
 
@@ -63,7 +64,7 @@ class NodeCredentials:
     ) -> None:
         self.identity = identity
         self.watchers: dict[Callable[[], None], None] = {}
-        self.denied: Collection[str] = ()
+        self.denied: frozenset[str] = frozenset()
         self.registered_at: Callable[[str], Collection[str]] = lambda address: ()
         """Returns the identities of the members that are registered at an address, or patterns for them."""
         self.current: Contexts | None = None
@@ -114,6 +115,11 @@ class NodeCredentials:
         else:
             return ""
         return f"the certificate of {certificate.identity} {what}, and the clock says {utc(now)}"
+
+    def deny(self, identities: frozenset[str]) -> None:
+        """Refuse these identities and no others from now on, also on open connections."""
+        self.denied = identities
+        self.notify()
 
     def notify(self) -> None:
         """Have all open connections checked again."""
@@ -185,7 +191,7 @@ class FileCredentials(NodeCredentials):
         with self._explained():
             self.chain, self._key, self.roots = self._read()
             super().__init__(parse_pem(self.chain).identity, peers, clock, members)
-            if not self.out_of_date(self.contexts().certificate):  # An expired one may still be renewed.
+            if not self.out_of_date(self.contexts().certificate):  # The node decides about an expired one.
                 _self_test(self.contexts())
 
     def _load(self) -> Contexts:
@@ -221,7 +227,7 @@ class FileCredentials(NodeCredentials):
             raise InvalidConfiguration(
                 f"the certificates in {self.directory} cannot be used: {why}",
                 hint=f"it needs {', '.join(_OUR_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, for both "
-                "client and server authentication; `coterie join` and `coterie ca issue` write them",
+                "client and server authentication; `coterie ca issue` writes them",
             ) from error
 
 
@@ -278,8 +284,6 @@ def _as_file(content: bytes) -> Iterator[str]:
         finally:
             os.close(descriptor)
     else:
-        from tempfile import NamedTemporaryFile
-
         with NamedTemporaryFile(buffering=0) as file:
             file.write(content)
             yield file.name
@@ -287,8 +291,6 @@ def _as_file(content: bytes) -> Iterator[str]:
 
 def write_private(path: Path, content: bytes) -> None:
     """Replace a file atomically and durably with one that only its owner can read."""
-    from tempfile import mkstemp
-
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     for folder in path.parents[:2]:  # By default, keys lie next to the program's source.
         if folder.name == ".coterie" and not (folder / ".gitignore").exists():
@@ -305,6 +307,6 @@ def write_private(path: Path, content: bytes) -> None:
         Path(name).unlink(missing_ok=True)
     directory = os.open(path.parent, os.O_RDONLY)
     try:
-        os.fsync(directory)  # Otherwise a power cut can lose a key for which a join token was spent.
+        os.fsync(directory)  # Otherwise a power cut can lose the file, such as the CA's only key.
     finally:
         os.close(directory)
