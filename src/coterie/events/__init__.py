@@ -9,8 +9,7 @@ from .declarations import TopicDeclarations
 from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
 from .schema_formats import Avro, Protobuf
-from .subscription import Options, Subscription
-from .topic import Topic
+from .topic import Options, Subscription, Topic
 from .views import Join, Sliding, Source, Tumbling, View, ViewStatus, fold_over
 
 __all__ = [

@@ -28,8 +28,7 @@ from .native import NativeConsumer, NativeGroup
 from .publishing import IDS_S, Publisher
 from .queues import Inbox, sending_topic
 from .relay import Relay, sweep
-from .subscription import Subscription
-from .topic import Topic
+from .topic import Subscription, Topic
 from .views import View, coordinator_unit
 
 __all__ = ["TopicBlock"]
@@ -81,17 +80,16 @@ class TopicBlock(Block):
                 hint="add one that does: etcd+nats, for instance",
             )
         sending = {each: sending_topic(runtime, each) for each in topics if (Queue, each) in runtime.bindings}
-        topics += sending.values()
+        topics = [*sending.values(), *topics]
         for topic in topics:
-            publisher = Publisher(runtime, self._keys, topic)
+            sender = self._publishers[sending[topic]] if topic in sending else None
+            publisher = Publisher(runtime, self._keys, topic, sender)
             self._publishers[topic] = runtime.bindings[topic] = publisher
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.open()
         views = runtime.app.declared(View).values()
         for view in views:
             view.tables.bind(runtime)
-        for topic, sender in sending.items():
-            self._publishers[topic].sender = self._publishers[sender]
         if runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             for subscription in subscriptions:
@@ -142,17 +140,19 @@ class TopicBlock(Block):
                 yield Unit(
                     f"{INBOX}/{topic.name}",
                     1,
-                    partial(Inbox, publisher=self._publishers[topic], groups=groups),
+                    partial(Inbox, self.runtime, publisher=self._publishers[topic], groups=groups),
                 )
 
     def _relay(self, topic: Topic[Any], owner: Ownership) -> Worker:
-        return Relay(owner, topic, self._publishers[topic], self._log_clock)
+        return Relay(self.runtime, owner, topic, self._publishers[topic], self._log_clock)
 
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
         handler = Handler(self.runtime, subscription, self._events)
-        consumer = Consumer(owner, handler, self._publishers[subscription.topic])
+        consumer = Consumer(self.runtime, owner, handler, self._publishers[subscription.topic])
         return (
-            NativeConsumer(self._native[subscription], owner, consumer) if subscription.native else consumer
+            NativeConsumer(self.runtime, self._native[subscription], owner, consumer)
+            if subscription.native
+            else consumer
         )
 
     async def prepare(self) -> None:

@@ -26,7 +26,7 @@ from .positions import start_of
 from .progress import Cursor, Progress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
-from .subscription import Subscription
+from .topic import Subscription
 
 __all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
 
@@ -83,12 +83,10 @@ class EventExecution(msgspec.Struct, gc=False):
 class Checkpoint:
     """Loads and saves the progress in the partition of `owner`."""
 
-    def __init__(self, owner: Ownership, subscription: Subscription[object]) -> None:
-        keys = Keys(owner.groups.runtime.app.name)
-        self._store = owner.groups.runtime.ports.store
-        self.journal: Journal = open_journal(
-            owner.groups.runtime, keys.done(subscription.name, owner.partition), owner
-        )
+    def __init__(self, runtime: Runtime, owner: Ownership, subscription: Subscription[object]) -> None:
+        keys = Keys(runtime.app.name)
+        self._store = runtime.ports.store
+        self.journal: Journal = open_journal(runtime, keys.done(subscription.name, owner.partition), owner)
         self._owner = owner
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)

@@ -19,6 +19,7 @@ from typing import NoReturn
 import msgspec
 
 from ..errors import Conflict, CoterieError, Fenced, Unavailable
+from ..kernel import Runtime
 from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
@@ -51,37 +52,45 @@ _HERE = ""
 class Consumer:
     """Handles the events of the partition that `owner` owns."""
 
-    def __init__(self, owner: Ownership, handler: Handler, publisher: Publisher) -> None:
+    def __init__(self, runtime: Runtime, owner: Ownership, handler: Handler, publisher: Publisher) -> None:
+        self._runtime = runtime
         self._owner = owner
         self._handler = handler
         self._publisher = publisher
-        self._session: _Session | None = None
+        self._dispatcher: _Dispatcher | None = None
         self._finishing = False
 
     @property
     def progress(self) -> Progress | None:
         """What is done and open at this moment; None until that was loaded."""
-        return None if self._session is None else self._session.progress
+        return None if self._dispatcher is None else self._dispatcher.progress
 
     async def run(self) -> None:
         """Handle events until cancelled. After an error, the next call starts from what the Store has."""
         await self._owner.settle()
-        checkpoint = Checkpoint(self._owner, self._handler.subscription)
+        checkpoint = Checkpoint(self._runtime, self._owner, self._handler.subscription)
         progress, still_open = await checkpoint.load(self._publisher)
-        session = _Session(self._owner, self._handler, self._publisher, checkpoint, progress)
-        await session.fetcher.reload(still_open)  # Until then, the cursor would say that they are done.
-        self._session, session.finishing = session, self._finishing
+        dispatcher = _Dispatcher(
+            self._runtime,
+            self._owner,
+            self._handler,
+            self._publisher,
+            checkpoint=checkpoint,
+            progress=progress,
+        )
+        await dispatcher.fetcher.reload(still_open)  # Until then, the cursor would say that they are done.
+        self._dispatcher, dispatcher.finishing = dispatcher, self._finishing
         try:
-            await session.run()
+            await dispatcher.run()
         finally:
-            self._session = None
+            self._dispatcher = None
             self._owner.in_doubt = True
 
     async def finish(self, within_s: float) -> None:
         """Start no further handler, wait up to `within_s` for those that run, and save the cursor."""
         self._finishing = True
-        if self._session is not None:
-            await self._session.finish(within_s)
+        if self._dispatcher is not None:
+            await self._dispatcher.finish(within_s)
 
 
 class _Worker(msgspec.Struct, eq=False):
@@ -99,23 +108,26 @@ class _Worker(msgspec.Struct, eq=False):
     """Why the handler was cancelled."""
 
 
-class _Session:
-    """A consumer from loading its progress until it stops."""
+class _Dispatcher:
+    """Gives the events of a loaded `progress` to workers, until its consumer stops or starts again."""
 
     def __init__(
         self,
+        runtime: Runtime,
         owner: Ownership,
         handler: Handler,
         publisher: Publisher,
+        *,
         checkpoint: Checkpoint,
         progress: Progress,
     ) -> None:
-        runtime, subscription = owner.groups.runtime, handler.subscription
+        subscription = handler.subscription
         self.progress = progress
         self.fetcher = Fetcher(publisher, owner.partition, progress, handler, self._dispatch)
         self.finishing = False
         self._owner = owner
         self._handler = handler
+        self._channels = runtime.channels
         self._subscription = subscription
         self._checkpoint = checkpoint
         self._commits = subscription.transaction is not None
@@ -180,7 +192,7 @@ class _Session:
             _log.warning("%s: a handler was cancelled, and still runs", self._subscription.name)
 
     async def _guarded(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Run `work`. After an outage it runs again by itself. Any other error ends the session."""
+        """Run `work`. After an outage it runs again by itself. Any other error ends `run`."""
         try:
             await work()
         except OUTAGES:
@@ -309,7 +321,8 @@ class _Session:
         began = self._monotonic()
         try:
             if worker.address:
-                await delegate(worker.address, owner, self._checkpoint, events, lane.failures + 1)
+                channel = self._channels[worker.address]
+                await delegate(channel, owner, self._checkpoint, events, lane.failures + 1)
             else:
                 execution = EventExecution(self._checkpoint.journal, events, self._commits)
                 await self._handler.call(owner.partition, execution, lane.failures + 1)

@@ -19,8 +19,7 @@ from .events import ID, OMITTED, ONLY, header, number_of
 from .keys import Keys
 from .publishing import Publisher
 from .reading import Position
-from .subscription import Subscription
-from .topic import Topic
+from .topic import Subscription, Topic
 
 __all__ = ["DeadLetter", "DeadLetters", "records_within"]
 

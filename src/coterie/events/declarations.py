@@ -13,8 +13,7 @@ from ..kernel.rules import Who
 from ..ports.codec import EncryptionKeys
 from ..state.strong import StrongMap, Transaction
 from .formats import Format
-from .subscription import Subscription
-from .topic import Topic
+from .topic import Subscription, Topic
 from .views import Join, Sliding, Source, Tumbling, View, fold_over
 
 __all__ = ["TopicDeclarations"]

@@ -18,6 +18,7 @@ from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import mark_logged, redact, unexpected
 from ..ports.log import Stored
 from ..ports.store import Check, Fence
+from ..ports.wire import Channel
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .handling import Handler, Undecodable
 from .keys import Keys
@@ -33,7 +34,7 @@ class AssistantError(Exception):
     """A handler has failed on another node."""
 
 
-class _Task(msgspec.Struct, frozen=True):
+class _Assignment(msgspec.Struct, frozen=True):
     """Events, and the conditions for the commits of their handler."""
 
     partition: int
@@ -59,11 +60,11 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
     """Run the handler on this node whenever the owner of a partition asks for it."""
     subscription = handler.subscription
 
-    async def handle(task: _Task) -> _Result:
-        journal = open_journal(runtime, keys.done(subscription.name, task.partition), task)
-        execution = EventExecution(journal, task.events, commits=subscription.transaction is not None)
+    async def handle(assignment: _Assignment) -> _Result:
+        journal = open_journal(runtime, keys.done(subscription.name, assignment.partition), assignment)
+        execution = EventExecution(journal, assignment.events, commits=subscription.transaction is not None)
         try:
-            await handler.call(task.partition, execution, task.attempt)
+            await handler.call(assignment.partition, execution, assignment.attempt)
         except Exception as error:  # noqa: BLE001 - the owner decides what becomes of the event
             kinds = (name for name, kind in _ERRORS.items() if isinstance(error, kind))
             outcome = "outage" if isinstance(error, OUTAGES) else next(kinds, "failed")
@@ -73,17 +74,18 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
             return _Result(journal.keys, outcome, redact(text), redact(traceback.format_exc()))
         return _Result(journal.keys)
 
-    runtime.control.serve(f"handle {subscription.name}", _Task, handle)
+    runtime.control.serve(f"handle {subscription.name}", _Assignment, handle)
 
 
 async def delegate(
-    address: str, owner: Ownership, checkpoint: Checkpoint, events: Sequence[Stored], attempt: int
+    channel: Channel, owner: Ownership, checkpoint: Checkpoint, events: Sequence[Stored], attempt: int
 ) -> None:
-    """Let the node at `address` handle events, and raise an error like that of its handler."""
-    channel = owner.groups.runtime.channels[address]
-    task = _Task(owner.partition, events, attempt, owner.checks)
+    """Let the node at the end of `channel` handle events, and raise an error like that of its handler."""
+    assignment = _Assignment(owner.partition, events, attempt, owner.checks)
     try:  # The consumer cancels this when the handler's time is up, or the assistant leaves the cluster.
-        result = await ask(channel, f"handle {owner.unit}", _Result, body=task, timeout_s=_MAX_TIMEOUT_S)
+        result = await ask(
+            channel, f"handle {owner.unit}", _Result, body=assignment, timeout_s=_MAX_TIMEOUT_S
+        )
     except BaseException as error:
         if getattr(error, "outcome", None) is not Outcome.NOT_APPLIED:
             checkpoint.expect(events)

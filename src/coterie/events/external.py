@@ -6,7 +6,7 @@ import asyncio
 import hmac
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
 from ..kernel import Runtime
@@ -14,11 +14,9 @@ from ..ports.background import Background
 from ..ports.external import ExternalTopic
 from ..ports.log import Bounds, LogGuarantees, Record, Segment, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
+from .definition import TopicDefinition
 from .events import ID, RESERVED, escaped, header, unescaped
 from .keys import Keys
-
-if TYPE_CHECKING:
-    from .topic import Topic
 
 __all__ = ["ExternalLog"]
 
@@ -36,7 +34,7 @@ class ExternalLog:
     the app keeps in its Store. A header counts only for the value and the partition that it was signed for.
     """
 
-    def __init__(self, runtime: Runtime, keys: Keys, topic: Topic[Any]) -> None:
+    def __init__(self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any]) -> None:
         self.external: ExternalTopic = runtime.bindings[ExternalTopic, topic]
         self._runtime = runtime
         self._topic = topic

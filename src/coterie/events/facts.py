@@ -22,8 +22,7 @@ from .keys import Keys
 from .native import NativeConsumer
 from .progress import Progress
 from .publishing import Publisher
-from .subscription import Subscription
-from .topic import Topic
+from .topic import Subscription, Topic
 
 __all__ = [
     "GroupFacts",

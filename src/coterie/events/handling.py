@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -17,17 +17,15 @@ from ..kernel import Operation, Runtime
 from ..kernel.membership import MembershipBlock
 from ..kernel.telemetry import Counter, Meter
 from ..kernel.telemetry.logs import redact, unexpected
-from ..kernel.telemetry.tracing import UNTRACED, Span, Tracer
+from ..kernel.telemetry.tracing import UNTRACED, Span
 from ..ports.codec import UNREADABLE
 from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.log import Record, Stored
 from ..ports.store import Put
+from .checkpoints import EventExecution
 from .events import OMITTED, RESERVED, SEEN, encode, event_of, header
-from .subscription import Subscription
+from .topic import Subscription
 from .tracing import processing
-
-if TYPE_CHECKING:
-    from .checkpoints import EventExecution
 
 __all__ = ["Delivery", "Handler", "Undecodable"]
 
@@ -58,8 +56,9 @@ class Handler:
         self.subscription: Subscription[Any] = subscription
         self.observed: bool = runtime.operations.observed("handle")
         self.meter: Meter = runtime.bindings[Meter, subscription]
-        self.tracer: Tracer | None = runtime.operations.tracer
+        self._tracer = runtime.operations.tracer
         self._runtime = runtime
+        self._random = runtime.ports.entropy.random
         self._counter = counter
         self._sessions = runtime.bindings.get("sessions")
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
@@ -74,7 +73,7 @@ class Handler:
 
     def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
         """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
-        span = processing(self.tracer, self.subscription, partition, execution.events, attempt)
+        span = self.start_span(partition, execution.events, attempt)
         if self.observed or span:
             return self._call_observed(partition, execution, attempt, span)
         return self._function(self.enter(partition, execution, attempt))
@@ -84,6 +83,13 @@ class Handler:
     ) -> None:
         with self.operation(partition, execution.events, attempt), span or UNTRACED:
             await self._function(self.enter(partition, execution, attempt, span))
+
+    def start_span(self, partition: int, events: Sequence[Stored], attempt: int) -> Span | None:
+        """Start the span for one call of the handler, if that is traced."""
+        if self._tracer is None:
+            return None
+        group, topic = self.subscription.group, self.subscription.topic
+        return processing(self._tracer, group, topic.name, partition, events, attempt=attempt)
 
     def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
         """Return the operation that observers see for one call of the handler."""
@@ -132,7 +138,7 @@ class Handler:
         hopeless = attempt >= retry.attempts or isinstance(error, Undecodable)
         if hopeless and subscription.dead_letter is not None:
             return None
-        pause_s = retry.pause_s(attempt, self._runtime.ports.entropy.random(), error)
+        pause_s = retry.pause_s(attempt, self._random(), error)
         _log.warning(
             "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
             subscription.name, attempt, event.offset, partition, pause_s, error, exc_info=unexpected(error),

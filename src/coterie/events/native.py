@@ -22,7 +22,7 @@ from .consumer import Consumer
 from .events import encode
 from .keys import Keys
 from .progress import Cursor, read_cursor
-from .subscription import Subscription
+from .topic import Subscription
 
 __all__ = ["NativeConsumer", "NativeGroup"]
 
@@ -68,12 +68,12 @@ class NativeGroup:
 class NativeConsumer:
     """A `Consumer` that exchanges its offset with the broker's group."""
 
-    def __init__(self, group: NativeGroup, owner: Ownership, consumer: Consumer) -> None:
+    def __init__(self, runtime: Runtime, group: NativeGroup, owner: Ownership, consumer: Consumer) -> None:
         self._group = group
         self._owner = owner
         self.consumer: Consumer = consumer
-        self._ports = owner.groups.runtime.ports
-        self._key = Keys(owner.groups.runtime.app.name).cursor(owner.unit, owner.partition)
+        self._ports = runtime.ports
+        self._key = Keys(runtime.app.name).cursor(owner.unit, owner.partition)
         self._copied = -1
         """The offset that the broker's group has, or -1."""
         self._adopted = False

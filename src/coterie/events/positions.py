@@ -5,13 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..ports import Log
-
-if TYPE_CHECKING:
-    from .topic import Topic
+from .definition import TopicDefinition
 
 __all__ = ["Start", "checked_start", "count_events", "find_time", "parse_start", "start_of"]
 
@@ -22,7 +20,7 @@ partition, or at an offset for each partition. A partition that is not named beg
 _SAMPLE = 2000
 
 
-def checked_start(start: Start, topic: Topic[Any]) -> Start:
+def checked_start(start: Start, topic: TopicDefinition[Any]) -> Start:
     """Return `start`; raise `InvalidConfiguration` if it is no position in `topic`."""
     if isinstance(start, datetime):
         if start.tzinfo is None:

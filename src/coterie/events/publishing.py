@@ -6,7 +6,7 @@ import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -21,6 +21,7 @@ from ..ports.store import ABSENT, Check, Commit, Put
 from ..ports.usage import Usage
 from ..state.strong.fencing import commit_fenced, commit_step
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
+from .definition import TopicDefinition
 from .events import with_header
 from .external import ExternalLog
 from .keys import Keys
@@ -28,10 +29,6 @@ from .outbox import Outbox
 from .positions import Start, count_events, start_of
 from .progress import Cursor, read_cursor
 from .reading import Tail
-from .subscription import Subscription
-
-if TYPE_CHECKING:
-    from .topic import Topic
 
 __all__ = ["IDS_S", "Publication", "Publisher"]
 
@@ -47,7 +44,7 @@ _SMALL_BYTES = 16 * 1024
 class Publication(msgspec.Struct, frozen=True):
     """Events that are published together: the subject of the operation `publish`."""
 
-    topic: Topic[Any]
+    topic: TopicDefinition[Any]
     records: Sequence[Record]
     id: str = ""
     after_s: float = 0.0
@@ -64,19 +61,22 @@ class Backlog(NamedTuple):
 class Publisher:
     """Writes events to the partitions of a topic, and reads them."""
 
-    def __init__(self, runtime: Runtime, keys: Keys, topic: Topic[Any]) -> None:
+    def __init__(
+        self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any], sender: Publisher | None = None
+    ) -> None:
         external = (ExternalTopic, topic) in runtime.bindings
         log = ExternalLog(runtime, keys, topic) if external else runtime.ports.log
         assert log is not None  # noqa: S101 - the block has seen to it
         self.log: Log = log
         self.name: str = f"{runtime.app.name}.{topic.name}"
         """What the Log calls the topic."""
-        self.tail: Tail[Any] = Tail(topic, self, runtime.ports.entropy.random)
-        self.sender: Publisher = self
+        self.tail: Tail[Any] = Tail(topic, log, self.name, self.create, runtime.ports.entropy.random)
+        self.sender: Publisher = sender or self
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self.operations: Operations = runtime.operations
         self.meter: Meter = Meter("topic")
         self._runtime = runtime
+        self._clock = runtime.ports.clock
         self._topic = topic
         self._keys = keys
         self._store: Store = runtime.ports.store
@@ -159,7 +159,7 @@ class Publisher:
 
     async def _publish(self, records: Sequence[Record], id_: str, after_s: float) -> None:
         topic, call = self._topic, CURRENT.get()
-        with self._runtime.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
+        with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
             if id_:
                 await self.publish_once(records[0], id_=id_, after_s=after_s)
             elif after_s or call.execution is not None:  # As a step, it happens once in an execution.
@@ -198,7 +198,7 @@ class Publisher:
 
     async def append(self, partition: int, records: Sequence[Record]) -> None:
         """Append records to the Log, and count them for the metrics."""
-        time = self._runtime.ports.clock.monotonic
+        time = self._clock.monotonic
         began = time()
         try:
             await self.log.append(self.name, partition, records)
@@ -252,7 +252,7 @@ class Publisher:
         unread = await self.count(partition, max(cursor.position, bounds.first), bounds.next)
         return Backlog(cursor, bounds, cursor.unfinished + unread)
 
-    async def lag(self, subscription: Subscription[Any]) -> int:
+    async def lag(self, unit: str, start: Start) -> int:
         """Return how many events a group has yet to handle, about."""
-        backlog = partial(self.backlog, subscription.name, start=subscription.start)
+        backlog = partial(self.backlog, unit, start=start)
         return sum(each.lag for each in await asyncio.gather(*map(backlog, range(self._topic.partitions))))

@@ -14,10 +14,11 @@ import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from ..errors import Conflict, LeaseLost, Unsupported
 from ..kernel import Retention, Runtime, read_all
+from ..kernel.partitions.groups import Ownership
 from ..ports import Durability, LogGuarantees, Scope
 from ..ports.external import ExternalTopic, as_text
 from ..ports.log import Record
@@ -28,11 +29,7 @@ from .events import ID, encode, escaped, header
 from .keys import Keys
 from .outages import OUTAGES, outage_pause_s
 from .publishing import IDS_S, Publisher
-
-if TYPE_CHECKING:
-    from ..kernel.partitions.groups import Ownership
-    from .subscription import Subscription
-    from .topic import Topic
+from .topic import Subscription, Topic
 
 __all__ = ["Inbox", "sending_topic"]
 
@@ -58,14 +55,15 @@ class Inbox:
     So a backlog stays in the queue, where the other consumers can take their share.
     """
 
-    def __init__(self, owner: Ownership, publisher: Publisher, groups: Sequence[Subscription[Any]]) -> None:
-        runtime = owner.groups.runtime
+    def __init__(
+        self, runtime: Runtime, owner: Ownership, publisher: Publisher, groups: Sequence[Subscription[Any]]
+    ) -> None:
         self._owner = owner
         self._publisher = publisher
         self._groups = groups
         self._topic = groups[0].topic
         self._queue: Queue = runtime.bindings[Queue, self._topic]
-        self._keys = Keys(owner.groups.runtime.app.name)
+        self._keys = Keys(runtime.app.name)
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
         self._ids = Retention(self._store, IDS_S)

@@ -11,24 +11,21 @@ import asyncio
 import logging
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ..errors import InvalidArgument
 from ..kernel.tenancy import tenant_prefix
 from ..ports.background import Background
 from ..ports.context import load_session
-from ..ports.log import Segment, Stored
+from ..ports.log import Log, Segment, Stored
 from .appending import size_of
+from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of
 from .outages import OUTAGES
 from .positions import Start, start_of
-
-if TYPE_CHECKING:
-    from .publishing import Publisher
-    from .topic import Topic
 
 __all__ = ["Gap", "Position", "Reader", "Tail"]
 
@@ -81,12 +78,21 @@ class _Cache:
 
 
 class Tail(Generic[E]):
-    """Follows the end of a topic for as long as it has readers."""
+    """Follows the end of a topic while it has readers. `log` calls it `name`, and `create` adds it there."""
 
-    def __init__(self, topic: Topic[E], publisher: Publisher, random: Callable[[], float]) -> None:
-        self.topic: Topic[E] = topic
+    def __init__(
+        self,
+        topic: TopicDefinition[E],
+        log: Log,
+        name: str,
+        create: Callable[[], Awaitable[None]],
+        random: Callable[[], float],
+    ) -> None:
+        self.topic: TopicDefinition[E] = topic
         self.caches: list[_Cache] = []
-        self._publisher = publisher
+        self._log = log
+        self._name = name
+        self._create = create
         self._readers: list[Reader[E]] = []
         self._largest = 1
         """The bytes of the largest recent record. It halves with each read, so that pages grow again."""
@@ -94,8 +100,8 @@ class Tail(Generic[E]):
 
     async def positions(self, start: Start) -> list[Position]:
         """Return where `start` is in each partition."""
-        await self._publisher.create()
-        find = partial(start_of, self._publisher.log, self._publisher.name, start=start)
+        await self._create()
+        find = partial(start_of, self._log, self._name, start=start)
         return [Position(each) for each in await asyncio.gather(*map(find, range(self.topic.partitions)))]
 
     @asynccontextmanager
@@ -161,7 +167,7 @@ class Tail(Generic[E]):
 
     async def _follow(self, partition: int, cache: _Cache) -> None:
         while True:
-            await self._publisher.log.wait(self._publisher.name, partition, cache.end)
+            await self._log.wait(self._name, partition, cache.end)
             segment, first = await self._read(partition, cache.end)
             if first:
                 cache.first, cache.end, cache.records = first, first, []
@@ -170,12 +176,13 @@ class Tail(Generic[E]):
                 reader.changed.set()
 
     async def _read(self, partition: int, offset: int) -> tuple[Segment, int]:
-        log, name = self._publisher.log, self._publisher.name
-        segment = await log.read(name, partition, offset, limit=self._page_size)
+        segment = await self._log.read(self._name, partition, offset, limit=self._page_size)
         self._largest = max([1 + self._largest // 2, *(size_of(each.record) for each in segment.records)])
         if segment.records and segment.records[0].offset == offset:
             return segment, 0
-        first = (await log.bounds(name, partition)).first  # Offsets can also have gaps without a loss.
+        first = (
+            await self._log.bounds(self._name, partition)
+        ).first  # Offsets can also have gaps without a loss.
         return segment, first if first > offset else 0
 
     @property

@@ -13,11 +13,12 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 
 from ..kernel import Runtime
+from ..kernel.partitions.groups import Ownership
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
 from ..ports.store import Commit, Entry, Put
@@ -27,11 +28,8 @@ from .keys import Keys
 from .log_clock import LogClock
 from .outbox import Outbox
 from .positions import find_time
-
-if TYPE_CHECKING:
-    from ..kernel.partitions.groups import Ownership
-    from .publishing import Publisher
-    from .topic import Topic
+from .publishing import Publisher
+from .topic import Topic
 
 __all__ = ["Relay", "sweep"]
 
@@ -60,9 +58,9 @@ class Relay:
     """Relays for the partition that `owner` owns."""
 
     def __init__(
-        self, owner: Ownership, topic: Topic[Any], publisher: Publisher, log_clock: LogClock
+        self, runtime: Runtime, owner: Ownership, topic: Topic[Any], publisher: Publisher, log_clock: LogClock
     ) -> None:
-        runtime, keys = owner.groups.runtime, Keys(owner.groups.runtime.app.name)
+        keys = Keys(runtime.app.name)
         self._topic = topic
         self._publisher = publisher
         self._store = runtime.ports.store

@@ -6,17 +6,14 @@ New events get the offsets of the lost ones. So nothing may say that these are d
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from ..kernel import Journal, StepRecord
+from ..kernel.partitions.groups import Ownership
 from ..ports.store import Commit, Put
 from .events import encode
 from .progress import Cursor
-
-if TYPE_CHECKING:
-    from ..kernel.partitions.groups import Ownership
 
 __all__ = ["forget_lost", "offsets_of"]
 

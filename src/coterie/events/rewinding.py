@@ -19,7 +19,7 @@ from .keys import Keys
 from .positions import Start, start_of
 from .progress import Cursor, read_cursor
 from .publishing import Publisher
-from .subscription import Subscription
+from .topic import Subscription
 
 __all__ = ["Rewind", "plan_rewind", "rewind"]
 

@@ -21,7 +21,6 @@ from .checkpoints import Checkpoint, EventExecution, done_step
 from .handling import Handler
 from .outages import OUTAGES, outage_pause_s
 from .progress import Lane, Progress
-from .tracing import processing
 
 __all__ = ["Rerun", "SharedCommits"]
 
@@ -78,7 +77,7 @@ class SharedCommits:
         execution = EventExecution(self._checkpoint.journal, events)
         try:
             try:
-                if (span := processing(handler.tracer, handler.subscription, partition, events, 1)) is None:
+                if (span := handler.start_span(partition, events, 1)) is None:
                     await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1))
                 else:
                     span.expected = (NeedsOwnCommit,)

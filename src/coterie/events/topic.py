@@ -1,112 +1,82 @@
-"""`app.topic`: events of one type, which are kept for a while and given to every group that subscribes."""
+"""`app.topic`: events of one type, which are kept for a while, and the groups that subscribe to them."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast
-from urllib.parse import urlsplit
+from typing import (
+    Any,
+    Generic,
+    Literal,
+    Protocol,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
+from ..calls.resilience import Retry
 from ..errors import (
-    CorruptData,
-    CoterieError,
     InvalidArgument,
     InvalidConfiguration,
     NotRunning,
-    Outcome,
-    Unavailable,
 )
-from ..kernel import checked_name
+from ..kernel import checked_function, checked_name
 from ..kernel.telemetry.tracing import UNTRACED
-from ..kernel.tenancy import tenant_of, tenant_prefix
-from ..ports.codec import UNENCODABLE, Codec, codec_for, type_name
-from ..ports.codec.encryption import EncryptionKeys, MissingKey
+from ..kernel.tenancy import tenant_prefix
+from ..ports.codec import UNENCODABLE
 from ..ports.context import CURRENT, current
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.store import Put, validate_key
+from ..state.strong import Transaction, Transactional
+from .definition import TopicDefinition
 from .events import SEEN, Event, escaped, with_header
-from .formats import Format, Json, MessagePack, Pending, when_ready
-from .positions import checked_start
-from .subscription import Options, Start, Subscribing, Subscription
+from .formats import MessagePack, Pending, when_ready
+from .positions import Start, checked_start
+from .progress import Order
+from .publishing import Publisher
 from .tracing import producing, with_context
 
-if TYPE_CHECKING:
-    from .publishing import Publisher
-
-__all__ = ["Topic", "check_plain_functions"]
+__all__ = ["Options", "Subscribing", "Subscription", "Topic"]
 
 E = TypeVar("E")
+E_co = TypeVar("E_co", covariant=True)
+
+Gives: TypeAlias = Literal["value", "event", "batch", "events"]
+"""What a handler gets: a value, an `Event`, a list of values, or `Event`s in the order of their partition."""
+
+_MAX_AT_ONCE = 1000
+_RETRY = Retry(attempts=5, base_s=0.1, longest_s=30.0)
 
 
 _MAX_BYTES = 900_000
 _MAX_HEADER_BYTES = 32_000
-_MAX_PARTITIONS = 1024
-_DEAD = "-dead"
 
 
-class Topic(Generic[E]):
+class Topic(TopicDefinition[E]):
     """Events of the type `E`. It is a declaration, and works in any code that runs on a node of the app."""
 
     def __init__(
-        self,
-        name: str,
-        tp: type[E],
-        *,
-        key: Callable[[E], str] | None,
-        partitions: int,
-        retention_s: float,
-        subscribe: Callable[[Subscription[Any]], object],
-        at: str = "",
-        format: Format | None = None,  # noqa: A002
-        encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
+        self, name: str, tp: type[E], *, subscribe: Callable[[Subscription[Any]], object], **options: Any
     ) -> None:
-        self.name: str = checked_name("a topic", name)
-        if type(partitions) is not int or not 1 <= partitions <= _MAX_PARTITIONS:
-            raise InvalidConfiguration(
-                f"the topic {name!r} must have 1 to {_MAX_PARTITIONS} partitions, not {partitions!r}"
-            )
-        if not issubclass(type(retention_s), int | float) or not 1 <= retention_s < float("inf"):
-            raise InvalidConfiguration(
-                f"the topic {name!r} keeps events for 1 s or more, not {retention_s!r}"
-            )
-        check_plain_functions(f"the topic {name!r}", key=key)
-        if not isinstance(format, Format | None):
-            raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
-        if at and (per_tenant or encrypt is not None):
-            raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted or kept per tenant")
-        self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
-        self.type: type[E] = tp
-        self.codec: Codec[E] = codec_for(tp)
-        self.partitions: int = partitions
-        self.retention_s: float = retention_s
-        self.at: str = at
-        """The URL of the topic, if it belongs to other programs."""
-        url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
-        self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
-        self.has_keys: bool = key is not None or bool(at) or per_tenant
-        self._native = type(self.format) is MessagePack and not at
-        self.key: Callable[[E], str] | None = key
+        super().__init__(name, tp, **options)
         self._subscribe = subscribe
-        self.holds_dead_letters: bool = False
 
     def make_internal(self) -> None:
         """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
         self.at = ""
         self.format = self.dead_letters.format = MessagePack()
 
-    def __repr__(self) -> str:
-        return f"<topic {self.name}>"
-
     @functools.cached_property
     def dead_letters(self) -> Topic[E]:
         """The events that no attempt could handle. Their `headers` say which group has failed, and why."""
-        letters = Topic(
+        return Topic(
             self.name,
             self.type,
             key=self.key,
@@ -116,23 +86,12 @@ class Topic(Generic[E]):
             format=self.format,
             encrypt=self.encrypt,
             per_tenant=self.per_tenant,
+            holds_dead_letters=True,
         )
-        letters.name += _DEAD  # It may be longer than a declared name.
-        letters.holds_dead_letters = True
-        return letters
 
     def is_like(self, other: object) -> bool:
         """Return whether `other` is a topic that can hold the records of this one."""
         return isinstance(other, Topic) and other.layout == self.layout
-
-    @property
-    def layout(self) -> tuple[object, ...]:
-        """All that decides how its records are read."""
-        return self.type, type(self.format), self.per_tenant, self.encrypt and self._ruled_as
-
-    def tenant_of(self, key: str) -> str:
-        """Return the tenant of the event with this stored key; empty unless the topic is per tenant."""
-        return tenant_of(key) if self.per_tenant else ""
 
     @property
     def with_dead_letters(self) -> tuple[Topic[E], Topic[E]]:
@@ -204,11 +163,6 @@ class Topic(Generic[E]):
         self.binding().operations.authorize("publish", self._ruled_as, key)
         return record
 
-    @property
-    def _ruled_as(self) -> str:
-        """The topic whose rules apply: dead letters hold the same events as their topic."""
-        return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
-
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Return an event as it is stored; raise `InvalidArgument` if it is of another type."""
         try:
@@ -247,41 +201,6 @@ class Topic(Generic[E]):
         call = CURRENT.get(None)
         seen = call is not None and call.session is not None and not self.at and call.session.save()
         return with_header(record, SEEN, seen) if seen else record
-
-    def _scope(self, key: str) -> str:
-        return f"topic/{self._ruled_as}/{self.tenant_of(key)}"
-
-    def _decrypted(self, record: Record, keys: EncryptionKeys) -> Record:
-        try:
-            value = keys.decrypt(record.value, self._scope(record.key), record.key)
-        except MissingKey as error:  # The event is fine, so it waits for the key.
-            raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
-        except CorruptData as error:
-            raise InvalidArgument(error.message, hint=error.hint) from None
-        return Record(value, record.key, record.headers)
-
-    def decode(self, record: Record) -> E:
-        """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
-        if self.encrypt is not None:
-            record = self._decrypted(record, self.encrypt)
-        if self._native:
-            return self.codec.decode(record.value)
-        if not record.value and TOMBSTONE in record.headers:
-            try:
-                return self.codec.validate(None)
-            except InvalidArgument:
-                hint = f"declare the topic with the type {type_name(self.type)} | None"
-                raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
-        return self.format.decode(self.codec, record.value, dict(record.headers))
-
-    async def decoded(self, record: Record) -> E:
-        """Like `decode`, but wait for the schema of the record if the format has to look it up."""
-        try:
-            return await when_ready(self.decode, record)
-        except CoterieError:
-            raise
-        except Exception as error:  # From the program's own type or format. One event must not stop a reader.
-            raise InvalidArgument(f"decoding it raised {type(error).__name__}") from error
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
         """Yield events as they are published, without a group: every reader gets all of them.
@@ -347,15 +266,6 @@ class Topic(Generic[E]):
         return found
 
 
-def check_plain_functions(owner: str, **functions: object) -> None:
-    """Raise `InvalidConfiguration` unless each argument is None or a function that is not `async`."""
-    for name, function in functions.items():
-        if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
-            raise InvalidConfiguration(
-                f"{name}= of {owner} must be a function that is not async, not {function!r}"
-            )
-
-
 def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str], ...]:
     """Return the headers of the format and those of the publisher, which take precedence."""
     pairs = []
@@ -367,3 +277,139 @@ def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str
         raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")
     names = {name for name, _ in pairs}
     return (*(each for each in own.items() if each[0] not in names), *pairs)
+
+
+class Options(TypedDict, Generic[E], total=False):
+    """The options that `subscribe`, `subscribe_events` and `subscribe_many` have in common."""
+
+    start: Start
+    """Where a new group begins; `"earliest"` by default. A group that exists continues where it was."""
+    retry: Retry
+    """How often a failing event is tried, and the pauses between. Five attempts by default."""
+    dead_letter: Topic[E] | bool
+    """Where an event goes after its last attempt. `True`, the default, is the topic's own `dead_letters`.
+    With `False` it is never given up, and the later events of its key wait for it."""
+    timeout_s: float
+    """A handler that takes longer is cancelled, which is a failed attempt. 300 by default; may be `inf`."""
+    handover_s: float
+    """How long a running handler may take when its partition moves to another node. 1 by default."""
+    native: bool
+    """Whether to join Kafka's own consumer group of this name, and share the events with other programs."""
+
+
+class Subscribing(Protocol[E_co]):
+    """Makes a handler a subscriber. With a `txn`, what it writes and publishes is one commit."""
+
+    @overload
+    def __call__(self, handler: Callable[[E_co], Awaitable[None]], /) -> Subscription[Any]: ...
+    @overload
+    def __call__(self, handler: Callable[[E_co, Transaction], Awaitable[None]], /) -> Subscription[Any]: ...
+
+
+class Subscription(Generic[E]):
+    """The handler of a group for a topic."""
+
+    def __init__(
+        self,
+        topic: Topic[E],
+        group: str,
+        handler: Callable[..., Awaitable[None]],
+        *,
+        gives: Gives,
+        start: Start = "earliest",
+        retry: Retry = _RETRY,
+        dead_letter: Topic[E] | bool = True,
+        timeout_s: float = 300.0,
+        handover_s: float = 1.0,
+        native: bool = False,
+        ordered: bool = True,
+        concurrency: int = 1,
+        most: int = 1,
+        within_s: float = 0.0,
+    ) -> None:
+        checked_function(f"the handler of {topic!r}", handler, "event")
+        self.topic: Topic[E] = topic
+        self.group: str = checked_name("a group", group)
+        self.name: str = f"{group}/{topic.name}"
+        """The group and the topic: what plans and cursors call it."""
+        if type(concurrency) is not int or not 1 <= concurrency <= _MAX_AT_ONCE:
+            raise InvalidConfiguration(
+                f"a node handles 1 to {_MAX_AT_ONCE} events of a partition at once, not {concurrency!r}"
+            )
+        if type(most) is not int or not 1 <= most <= _MAX_AT_ONCE or not 0 <= within_s <= 60:
+            raise InvalidConfiguration(
+                f"a handler gets 1 to {_MAX_AT_ONCE} events within up to 60 s: not {most!r}, {within_s!r}"
+            )
+        if not (timeout_s > 0 and 0 <= handover_s < float("inf")):
+            raise InvalidConfiguration(
+                f"timeout_s must be above 0, and handover_s 0 or more: not {timeout_s!r}, {handover_s!r}"
+            )
+        self.start: Start = checked_start(start, topic)
+        self.gives: Gives = gives
+        self.batches: bool = gives in {"batch", "events"}
+        self.ordered: bool = ordered
+        self.order: Order = "partition" if gives == "events" else "key" if ordered else "none"
+        self.delegates: bool = not ordered
+        """Whether nodes without a partition help the owners."""
+        self.concurrency: int = 1 if self.batches else concurrency
+        self.retry: Retry = _checked_retry(retry)
+        self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
+        self.timeout_s: float = timeout_s
+        self.handover_s: float = handover_s
+        self.native: bool = native
+        self.most: int = most
+        self.within_s: float = within_s
+        self.handler: Callable[..., Awaitable[None]] = handler
+        self.transaction: Transactional[[Any], None] | None = None
+        """The handler as a transaction, if it takes one."""
+        if _takes_transaction(handler):
+
+            async def handle(txn: Transaction, event: Any) -> None:
+                await handler(event, txn)
+
+            handle.__qualname__ = getattr(handler, "__qualname__", self.name)
+            self.transaction = Transactional(handle)
+
+    def __repr__(self) -> str:
+        return f"<subscription {self.name}>"
+
+    async def __call__(self, event: E | Sequence[E]) -> None:
+        """Call the handler, for tests: with a transaction, if it takes one."""
+        await (self.handler if self.transaction is None else self.transaction)(event)
+
+    async def lag(self) -> int:
+        """Return how many events the group has yet to handle, about."""
+        return await self.topic.binding().lag(self.name, self.start)
+
+
+def _checked_retry(retry: object) -> Retry:
+    if not isinstance(retry, Retry):
+        raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
+    return retry
+
+
+def _takes_transaction(handler: Callable[..., object]) -> bool:
+    """Return whether a handler's second parameter is for a transaction. Others must have defaults."""
+    signature = inspect.signature(handler)
+    parameters = signature.parameters.values()
+    second = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:2]
+    takes = any(each.default is each.empty or "Transaction" in str(each.annotation) for each in second)
+    try:
+        signature.bind(*range(1 + takes))
+    except TypeError as error:  # Otherwise every event would go to the dead letters.
+        raise InvalidConfiguration(
+            f"a handler takes an event and perhaps a transaction, but {handler!r} is {error}"
+        ) from None
+    return takes
+
+
+def _dead_letter_topic(topic: Topic[E], given: Topic[E] | bool) -> Topic[E] | None:
+    if isinstance(given, bool):
+        return topic.dead_letters if given and not topic.holds_dead_letters else None
+    if given is topic or not topic.is_like(given):
+        raise InvalidConfiguration(
+            f"the dead letters of {topic!r} cannot go to {given!r}",
+            hint="dead_letter= takes True, False, or another topic of the app with the same type and format"
+            " and per_tenant; an encrypted topic can only use its own",
+        )
+    return given

@@ -7,16 +7,12 @@ many times, or for a batch of events, so the publisher is not its parent.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
 
 from ..kernel.telemetry.spans import Attributes, Link
 from ..kernel.telemetry.tracing import MAX_LINKS, Span, Tracer
 from ..ports.context import CURRENT
 from ..ports.log import Record, Stored
 from .events import header, with_header
-
-if TYPE_CHECKING:
-    from .subscription import Subscription
 
 __all__ = ["processing", "producing", "with_context"]
 
@@ -47,15 +43,10 @@ def with_context(span: Span, record: Record) -> Record:
 
 
 def processing(
-    tracer: Tracer | None,
-    subscription: Subscription[Any],
-    partition: int,
-    events: Sequence[Stored],
-    attempt: int,
+    tracer: Tracer, group: str, topic: str, partition: int, events: Sequence[Stored], *, attempt: int
 ) -> Span | None:
     """Start the span of a handler if one of its events was sampled, or if this node samples it."""
-    if tracer is None:
-        return None
+    name = f"{group}/{topic}"
     links: tuple[Link, ...] = ()
     for event in events:
         if event.record.headers and (text := header(event.record, "traceparent")) and len(links) < MAX_LINKS:
@@ -63,14 +54,11 @@ def processing(
             if cause and cause.sampled and (link := Link(cause.trace_id, cause.span_id)) not in links:
                 links += (link,)
     # Even the app's own events are limited: one sampled request may publish a million.
-    if not (links and tracer.follows(f"events {subscription.name}")) and not tracer.samples(
-        subscription.name
-    ):
+    if not (links and tracer.follows(f"events {name}")) and not tracer.samples(name):
         return None
-    topic = subscription.topic.name
     attributes = {
         **_attributes("process", topic),
-        "messaging.consumer.group.name": subscription.group,
+        "messaging.consumer.group.name": group,
         "messaging.destination.partition.id": str(partition),
         "coterie.offset": events[0].offset,
         "coterie.attempt": attempt,

@@ -18,8 +18,7 @@ from ..calls.services import (
 )
 from ..errors import CoterieError, Outcome, Unavailable
 from ..events.reading import Tail
-from ..events.subscription import Subscription
-from ..events.topic import Topic
+from ..events.topic import Subscription, Topic
 from ..gateway.admin.facts import NodeFacts
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.settings.addresses import advertised_http

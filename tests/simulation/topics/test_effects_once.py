@@ -15,7 +15,7 @@ from simulation.topics.virtual import Fault, FaultyCluster, simulate, until
 from coterie import App, Retry, Transaction
 from coterie.events import checkpoints, delegation, progress
 from coterie.events.checkpoints import Checkpoint
-from coterie.events.consumer import _Session
+from coterie.events.consumer import _Dispatcher
 from coterie.events.progress import Progress
 from coterie.events.publishing import Publisher
 from coterie.events.relay import Relay
@@ -212,7 +212,7 @@ MUTANTS: dict[str, tuple[str, Any, str, str]] = {
         "",
     ),
     "an assistant commits under no generation": ("unordered", delegation.delegate, "owner.checks", "()"),
-    "a failed batch is given up as one": ("batch", _Session._recover, "len(events) > 1", "False"),
+    "a failed batch is given up as one": ("batch", _Dispatcher._recover, "len(events) > 1", "False"),
 }
 
 

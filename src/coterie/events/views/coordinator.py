@@ -27,7 +27,7 @@ from ...state.strong import StrongMap, Transaction, Transactional
 from ...state.strong.maintenance import in_batches
 from ..keys import RELAY, Keys
 from ..progress import read_cursor
-from ..subscription import Subscription
+from ..topic import Subscription
 from .tables import CONTROL, Control, Position, read_timer, versioned
 from .view import View, run_callbacks
 from .windows import Activity, Window

@@ -11,16 +11,15 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import reduce
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
-from ..topic import Topic, check_plain_functions
+from ...state.strong import StrongMap
+from ..definition import check_plain_functions
+from ..topic import Topic
 from .windows import Sliding, Tumbling, Window
-
-if TYPE_CHECKING:
-    from ...state.strong import StrongMap
 
 __all__ = ["Callback", "Cell", "Input", "Join", "Operator", "Source", "fold_over"]
 

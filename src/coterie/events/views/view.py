@@ -20,9 +20,9 @@ from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ...kernel import checked_name
 from ...state.strong import StrongMap, Transaction
+from ..definition import check_plain_functions
 from ..events import Event
-from ..subscription import Subscription
-from ..topic import check_plain_functions
+from ..topic import Subscription
 from .operators import Callback, Cell, Input, Operator
 from .tables import CONTROL, Control, Position, Tables, timer, versioned
 from .windows import LateEvent, timestamp

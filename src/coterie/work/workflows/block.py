@@ -86,12 +86,14 @@ class WorkflowBlock(Block):
                 yield ("workflow", name), meter.reading(runs[name])
 
     def queues(self) -> Iterable[Usage]:
-        return () if self._runner is None else (self._runner.usage, *self._places.values())
+        return () if self._runner is None else (self._runner.workload.usage, *self._places.values())
 
     def collect(self) -> Iterable[Family]:
         if (runner := self._runner) is None:
             return
-        if self._sampling is None and not runner.leaving:  # It costs reads, so the first scrape starts it.
+        if (
+            self._sampling is None and not runner.workload.leaving
+        ):  # It costs reads, so the first scrape starts it.
             self._sampling = self._background.run("counting runs", partial(self._keep_sampling, runner))
         yield runner.events.family()
         yield gauge("coterie_workflow_runs", "Runs that this node works on.", len(runner.runs))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import update_wrapper
 from typing import Any, ParamSpec, TypeVar, overload
 
 from ...errors import InvalidConfiguration
@@ -82,6 +83,7 @@ class WorkflowDeclarations(Declarations):
             workflow = Workflow(
                 called, function, version, patches, encrypt=encrypt, per_tenant=per_tenant, queue=queue
             )
+            update_wrapper(workflow, function)
             if any(each.base == called and each.per_tenant != per_tenant for each in self.workflows.values()):
                 raise InvalidConfiguration(f"all versions of the workflow {called} need the same per_tenant")
             self.restrict("start", workflow.name, getattr(function, "__coterie_allow__", allow))

@@ -11,23 +11,22 @@ import logging
 import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Overloaded, Unavailable
 from ...kernel import Journal, StepRecord
+from ...kernel.sessions.session import Session
 from ...ports.background import backoff_s
 from ...ports.store import Check, Commit, Fence, Put, Store, version_of
 from .body import Stuck
-from .keys import joined
+from .keys import Keys, joined
 from .payloads import MAX_BYTES, Payloads, pieces_of
 from .player import Lost
 from .records import Head, encode, past_records, read_answers
-
-if TYPE_CHECKING:
-    from .keys import Keys
-    from .runs import Runs
+from .runs import Runs
+from .steps import SleepCall, StepCall, WaitCall
 
 __all__ = ["SILENT", "OwnedRun", "delete", "is_cancelled", "stale_pieces"]
 
@@ -51,18 +50,30 @@ class OwnedRun:
 
     fences: tuple[Fence, ...] = ()
 
-    def __init__(self, node: Runs, head: Head, version: int, *, adopted: bool) -> None:
-        self.node: Runs = node
+    def __init__(self, runs: Runs, head: Head, version: int, *, adopted: bool) -> None:
+        self.runs: Runs = runs
         self.path: str = head.path
-        self.payloads: Payloads = node.payloads(self.path)
+        self.payloads: Payloads = runs.payloads(self.path)
         self.payloads.has_pieces = adopted
         self.answers: dict[str, bytes] = {}
         """The run's answers to queries, by name."""
-        self._head_key = node.keys.head(self.path)
+        self._head_key = runs.keys.head(self.path)
         self._stored_answers: Mapping[str, bytes] = {}
         self._storing_answers = asyncio.Lock()
         self._wrote(head, version)
         self.journal: Journal = self._open_journal(new=not adopted)
+        sessions = runs.runtime.bindings.get("sessions")
+        self.session: Session | None = sessions and sessions.start(head.seen)
+        """The causal session that all its steps share."""
+
+    @property
+    def seen(self) -> str:
+        """The causal context to store with the run."""
+        return self.head.seen if self.session is None else self.session.save()
+
+    def key_of(self, call: StepCall | SleepCall | WaitCall) -> str:
+        """Return the key of a call's record."""
+        return self.journal.prefix + call.position
 
     def _wrote(self, head: Head, version: int) -> None:
         self.head: Head = head
@@ -70,9 +81,9 @@ class OwnedRun:
         self.payloads.checks = (Check(self._head_key, version),)
 
     def _open_journal(self, *, new: bool) -> Journal:
-        prefix = self.node.keys.journal(self.path, self.head.turn)
+        prefix = self.runs.keys.journal(self.path, self.head.turn)
         owner = weakref.proxy(self)  # A cycle would leave every finished run to the garbage collector.
-        return Journal(self.node.store, prefix, owner=owner, lease=_no_lease, new=new, payloads=self.payloads)
+        return Journal(self.runs.store, prefix, owner=owner, lease=_no_lease, new=new, payloads=self.payloads)
 
     @property
     def checks(self) -> tuple[Check, ...]:
@@ -122,9 +133,14 @@ class OwnedRun:
                     raise Lost
                 self._stored_answers = answers
 
+    async def report(self, query: str, answer: bytes) -> None:
+        """Set the answer to a query, and store it now."""
+        self.answers[query] = answer
+        await self.store_answers()
+
     async def load_answers(self) -> None:
         """Read the stored answers: a replay cannot rebuild those of steps and of earlier turns."""
-        entry = await self.answer(partial(self.node.store.get, self.node.keys.answers(self.path)))
+        entry = await self.answer(partial(self.runs.store.get, self.runs.keys.answers(self.path)))
         if entry is not None:
             self.answers = {
                 name: self.payloads.open(kept) for name, kept in read_answers(entry.value).items()
@@ -132,7 +148,7 @@ class OwnedRun:
 
     def _put_answers(self, lease: int = 0) -> Put:
         sealed = {name: self.payloads.seal(value) for name, value in self.answers.items()}
-        return Put(self.node.keys.answers(self.path), encode(sealed), lease)
+        return Put(self.runs.keys.answers(self.path), encode(sealed), lease)
 
     async def move(self, *extra: Put, **changes: Any) -> None:
         """Change fields of the head and write `extra`; raise `Lost` if this node is not the owner."""
@@ -141,41 +157,41 @@ class OwnedRun:
 
     async def replace(self, head: Head, extra: Commit) -> bool:
         """Replace the head in one commit with `extra`; return False if a check fails."""
-        version = await self.commit(joined(self.node.keys.change(self.head, self.version, head), extra))
+        version = await self.commit(joined(self.runs.keys.change(self.head, self.version, head), extra))
         if version is not None:
             self._wrote(head, version)
         return version is not None
 
     async def next_turn(self, **changes: Any) -> None:
         """Start the next turn, with an empty journal."""
-        old, began = sorted(self.journal.keys), self.node.clock.time()
+        old, began = sorted(self.journal.keys), self.runs.clock.time()
         await self.move(turn=self.head.turn + 1, began=began, pivot="", takeovers=0, recorded=0, **changes)
         self.journal = self._open_journal(new=True)
         await self.delete([*old, *await self._stale_pieces(self.head.arguments)])
 
     async def end(self, **changes: Any) -> None:
         """Record how the run has ended, and replace its journal with one entry that expires."""
-        node, head, records = self.node, self.head, await self.history()
+        runs, head, records = self.runs, self.head, await self.history()
         # A huge history must not keep the run from ending.
         while len(past := encode(records)) > MAX_BYTES // 2:
             del records[len(records) // 2 :]
-        ended = msgspec.structs.replace(head, ended=node.clock.time(), place="", **changes)
+        ended = msgspec.structs.replace(head, ended=runs.clock.time(), place="", **changes)
         stale = [head.place] if head.place else []
-        if node.signals:
-            stale.append(node.keys.mail(self.path))
+        if runs.signals:
+            stale.append(runs.keys.mail(self.path))
         stale += sorted(self.journal.keys)
         while True:
             try:
                 after, puts = await self.answer(partial(self._retained, ended, past))
                 pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
                 # The index goes last: while it exists, another node would finish the deletion.
-                deletes = (*stale, *pieces, node.keys.index(head))
-                ending = node.keys.change(None, self.version, after, lease=puts[0].lease)
+                deletes = (*stale, *pieces, runs.keys.index(head))
+                ending = runs.keys.change(None, self.version, after, lease=puts[0].lease)
                 version = await self.commit(
                     Commit((*ending.puts, *puts), deletes[:_MAX_DELETED], ending.checks)
                 )
             except LeaseLost:
-                node.retention.forget()
+                runs.retention.forget()
             except InvalidArgument as error:
                 raise Stuck(f"the result of the run cannot be stored: {error}") from error
             else:
@@ -188,8 +204,8 @@ class OwnedRun:
 
     async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
         """Return the head of an ended run as it is stored, and the other entries that expire with it."""
-        keep, arguments, lease = self.payloads.keep, head.arguments, await self.node.retention.lease()
-        puts = [Put(self.node.keys.past(self.path), await keep(past, lease), lease)]
+        keep, arguments, lease = self.payloads.keep, head.arguments, await self.runs.retention.lease()
+        puts = [Put(self.runs.keys.past(self.path), await keep(past, lease), lease)]
         if self.answers:
             puts.append(self._put_answers(lease))
         if pieces_of(arguments):
@@ -199,24 +215,24 @@ class OwnedRun:
     async def _stale_pieces(self, *kept: bytes) -> list[str]:
         if not self.payloads.has_pieces:
             return []
-        return await self.answer(partial(stale_pieces, self.node.store, self.node.keys, self.path, *kept))
+        return await self.answer(partial(stale_pieces, self.runs.store, self.runs.keys, self.path, *kept))
 
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
         try:
-            await self.answer(partial(delete, self.node.store, keys, self.checks))
+            await self.answer(partial(delete, self.runs.store, keys, self.checks))
         except Conflict:
             raise Lost from None
 
     async def check_owned(self) -> None:
         """Raise `Lost` if this node does not own the run any more."""
-        if version_of(await self.answer(partial(self.node.store.get, self._head_key))) != self.version:
+        if version_of(await self.answer(partial(self.runs.store.get, self._head_key))) != self.version:
             raise Lost
 
     async def commit(self, commit: Commit) -> int | None:
         """Make a commit, and return its revision, or None if its checks have failed."""
         try:
-            return await self.node.store.commit(commit)  # Almost always, that is all.
+            return await self.runs.store.commit(commit)  # Almost always, that is all.
         except (asyncio.CancelledError, Conflict, *SILENT):
             if is_cancelled():
                 raise
@@ -224,10 +240,10 @@ class OwnedRun:
 
     async def _commit_again(self, commit: Commit) -> int | None:
         try:
-            return await self.node.store.commit(commit)
+            return await self.runs.store.commit(commit)
         except Conflict:  # Perhaps with an earlier attempt whose answer was lost.
             put = commit.puts[0]
-            entry = await self.node.store.get(put.key)
+            entry = await self.runs.store.get(put.key)
             if entry is None or entry.value != put.value:
                 return None
         if put.key != self._head_key:
@@ -247,7 +263,7 @@ class OwnedRun:
                 pass
             failures += 1
             pause_s = backoff_s(failures, first_s=0.02, longest_s=1.0)
-            await asyncio.sleep(pause_s * (0.5 + 0.5 * self.node.entropy.random()))
+            await asyncio.sleep(pause_s * (0.5 + 0.5 * self.runs.entropy.random()))
 
 
 def is_cancelled() -> bool:

@@ -6,19 +6,15 @@ Then a large value does not travel with each write of the record or the head tha
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from ...errors import CorruptData, TooLarge
 from ...ports import Entropy, Store
-from ...ports.codec import record_decoder
+from ...ports.codec import EncryptionKeys, record_decoder
 from ...ports.codec.encryption import ENCRYPTED
 from ...ports.store import Check, Commit, Put
-
-if TYPE_CHECKING:
-    from ...ports.codec import EncryptionKeys
-    from .keys import Keys
+from .keys import Keys
 
 __all__ = ["INLINE_BYTES", "MAX_BYTES", "Payloads", "Seals", "pieces_of"]
 

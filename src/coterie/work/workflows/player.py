@@ -94,6 +94,10 @@ class Player:
     async def interrupted(self, call: StepCall) -> None:
         """Clean up after a step that may have started, and will not finish."""
 
+    def to_undo(self) -> list[StepCall]:
+        """Return the steps to undo, the last one first."""
+        return sorted(self.done, key=lambda call: call.position, reverse=True)
+
     def check_replayed(self) -> None:
         """Raise `Stuck` if the body has skipped a recorded step: nothing could ever undo that step."""
         if self._unplayed:

@@ -31,9 +31,7 @@ class Query(Generic[R]):
 
     async def report(self, value: R) -> None:
         """Set the answer from inside a step, and store it now. Each change costs one commit."""
-        run = step_here(f"{self.name}.report(...)").run
-        run.answers[self.name] = self._encode(value)
-        await run.store_answers()
+        await step_here(f"{self.name}.report(...)").report(self.name, self._encode(value))
 
     def _encode(self, value: R) -> bytes:
         try:

@@ -91,11 +91,10 @@ async def replay(
             problem = str(stuck)
     finally:
         body.close()
-    undo = sorted(player.done, key=lambda call: call.position, reverse=True)
     return Replayed(
         problem or _missing(player, records),
         [(call.position, call.name) for call in player.open],
-        [call.name for call in undo if f"{call.position}{UNDO}" not in records],
+        [call.name for call in player.to_undo() if f"{call.position}{UNDO}" not in records],
     )
 
 

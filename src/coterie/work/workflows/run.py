@@ -6,7 +6,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -33,17 +33,16 @@ from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call
 from ...ports.store import Commit
 from .body import PlayedBody, Stuck
+from .definition import WorkflowDefinition
 from .ownership import SILENT, OwnedRun, is_cancelled
 from .player import Continued, JournalOver, Left, Lost, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
+from .runs import Runs
 from .steps import Body, ContinueCall, Coro, SleepCall, StepCall, StepExecution, WaitCall, isolated
 from .tracing import playing, starting, stepping
 from .waits import Waits
 from .workflow import Workflow
-
-if TYPE_CHECKING:
-    from ...kernel.sessions.session import Session
-    from .runner import Runner
+from .workload import Workload
 
 __all__ = ["Run"]
 
@@ -62,36 +61,37 @@ _MANY_FAILURES = 5
 class Run(OwnedRun, Player):
     """One run on the node that owns it. If `adopted`, another node may have worked on it before."""
 
-    node: Runner
-
     def __init__(
-        self, node: Runner, workflow: Workflow[..., Any], head: Head, version: int, *, adopted: bool
+        self,
+        runs: Runs,
+        workload: Workload,
+        workflow: WorkflowDefinition[..., Any],
+        head: Head,
+        version: int,
+        *,
+        adopted: bool,
     ) -> None:
-        OwnedRun.__init__(self, node, head, version, adopted=adopted)
-        Player.__init__(self, node.name, node.errors, head, self.payloads, undoing=head.cause is not None)
+        OwnedRun.__init__(self, runs, head, version, adopted=adopted)
+        Player.__init__(
+            self, runs.runtime.name, runs.errors, head, self.payloads, undoing=head.cause is not None
+        )
         self.task: asyncio.Task[None] = asyncio.create_task(
             self._work(), name=f"coterie-workflow {self.path}"
         )
         self._workflow = workflow
         self.over: asyncio.Event = asyncio.Event()
         """Set once this node has stopped working on the run."""
+        self._runtime = runs.runtime
+        self._workload = workload
         self._adopted = adopted
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
         self._waits: Waits | None = None
         self._span: Span | None = None
-        sessions = node.bindings.get("sessions")
-        self.session: Session | None = sessions and sessions.start(head.seen)
-        """The causal session that all its steps share."""
-
-    @property
-    def seen(self) -> str:
-        """The causal context to store with the run."""
-        return self.head.seen if self.session is None else self.session.save()
 
     @property
     def waits(self) -> Waits:
         """The run's waits. Many runs never need them."""
-        self._waits = self._waits or Waits(self)
+        self._waits = self._waits or Waits(run=self, player=self, workload=self._workload)
         return self._waits
 
     def stop(self, *, idle_only: bool = False) -> None:
@@ -122,10 +122,10 @@ class Run(OwnedRun, Player):
     async def _recover(self) -> None:
         """Load what earlier owners recorded, and finish what they left half done."""
         if self.head.turn:
-            previous = self.node.keys.journal(self.path, self.head.turn - 1)
-            entries = await self.answer(partial(read_all, self.node.store, previous))
+            previous = self.runs.keys.journal(self.path, self.head.turn - 1)
+            entries = await self.answer(partial(read_all, self.runs.store, previous))
             await self.delete([entry.key for entry in entries])
-        if self.node.queries:
+        if self.runs.queries:
             await self.load_answers()
         records = await self.history()
         for _, record in records:
@@ -133,7 +133,7 @@ class Run(OwnedRun, Player):
         self.load(records)
 
     async def _play_traced(self) -> bool:
-        span = self._span = playing(self.node.operations.tracer, self.head)
+        span = self._span = playing(self.runs.operations.tracer, self.head)
         with span or UNTRACED:
             try:
                 continued = await self._play()
@@ -151,7 +151,7 @@ class Run(OwnedRun, Player):
         arguments = await self.answer(partial(self.payloads.read, self.head.arguments))
         patches = {name: name in self.head.patches for name in self._workflow.patches}
         calls = Body(patches, self.head.began, set(), self.answers)
-        body = PlayedBody(self.node.name, self._workflow.call(arguments), calls, unsure=self._adopted)
+        body = PlayedBody(self._runtime.name, self._workflow.call(arguments), calls, unsure=self._adopted)
         try:
             value = await self.drive(body)
             if cause is None:
@@ -166,7 +166,7 @@ class Run(OwnedRun, Player):
             raise
         except Exception as error:  # noqa: BLE001 - the program's own code runs here
             if cause is None:
-                cause = Cause.of(self.node.errors.to_failure(self.answer_of(body, error)))
+                cause = Cause.of(self.runs.errors.to_failure(self.answer_of(body, error)))
         finally:
             body.close()
         self.check_replayed()
@@ -187,7 +187,7 @@ class Run(OwnedRun, Player):
             )
         if self.head.cause is None and self.done:
             await self.move(cause=cause)  # From now on the run only goes back, even under new code.
-        for step in sorted(self.done, key=lambda call: call.position, reverse=True):
+        for step in self.to_undo():
             await self._do(step, undoes=True)
         await self.end(
             status=Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED,
@@ -197,19 +197,19 @@ class Run(OwnedRun, Player):
 
     async def _continue(self, call: ContinueCall) -> None:
         workflow: Workflow[..., Any] = call.workflow
-        if workflow.base != self._workflow.base or self.node.workflows.get(workflow.name) is not workflow:
+        if workflow.base != self._workflow.base or self.runs.workflows.get(workflow.name) is not workflow:
             raise Stuck(
                 f"the run cannot continue as {workflow.name!r}, which is not a version of "
                 f"{self._workflow.base!r} in this program. Start that workflow in a step instead"
             )
         self._workflow = workflow
+        # Each turn has its own trace, or that of an endless loop would never end.
+        trace = starting(self.runs.operations.tracer, None, workflow.name, self.head.id)
         await self.next_turn(
             workflow=workflow.name,
             patches=workflow.patches,
             seen=self.seen,
-            trace=starting(
-                self.node.operations.tracer, None, workflow.name, self.head.id
-            ),  # Or it never ends.
+            trace=trace,
             arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
         )
         self.done.clear()
@@ -220,7 +220,7 @@ class Run(OwnedRun, Player):
         if self.session is not None and record.detail:
             self.session.load(read_detail(record.detail).seen)
         if record.global_id:
-            others: GlobalTransactions = self.node.bindings[GlobalTransactions]
+            others: GlobalTransactions = self._runtime.bindings[GlobalTransactions]
             try:
                 await self.answer(partial(others.conclude, record.global_id))
             except CoterieError as error:
@@ -231,16 +231,16 @@ class Run(OwnedRun, Player):
         """Cancel the child that a step no longer waits for, and return once it is undone."""
         if not isinstance(call.function, Workflow):
             return
-        node, key = self.node, self.key_of(call)
-        CURRENT.set(Call(node.name, node.bindings))
-        id_, who = call.function.id_here(StepExecution(self, key, key)), self.head.principal
+        runs, key = self.runs, self.key_of(call)
+        CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+        id_, who = call.function.id_here(StepExecution(self.journal, key, self.report)), self.head.principal
         if call.function.per_tenant and who is not None and who.tenant:
             id_ = tenant_prefix(call.function, who.tenant) + id_
         child = path_of(call.function.name, id_)
         with suppress(NotFound):  # It never started.
             with suppress(Conflict):  # It is past its pivot, so it runs to its end.
-                await self.answer(partial(node.cancel, child))
-            if (await self.waits.child(call, node.wait(child))).status is Status.PARKED:
+                await self.answer(partial(runs.cancel, child))
+            if (await self.waits.child(call, runs.wait(child))).status is Status.PARKED:
                 raise Stuck(f"the child run {child} is parked. Resume it, and then this one")
 
     def act(
@@ -256,20 +256,6 @@ class Run(OwnedRun, Player):
             self.waits.sleep(call, record) if isinstance(call, SleepCall) else self.waits.signal(call)
         )
 
-    async def pause(self, seconds: float) -> None:
-        """Wait, or raise `Left` if the node is shutting down."""
-        if self.node.leaving:
-            raise Left
-        try:
-            await self.node.clock.sleep(seconds)
-        except asyncio.CancelledError:
-            if is_cancelled():
-                raise
-
-    def key_of(self, call: StepCall | SleepCall | WaitCall) -> str:
-        """Return the key of a call's record."""
-        return self.journal.prefix + call.position
-
     # One step.
 
     async def _do(self, call: StepCall, *, undoes: bool = False, unsure: bool = False) -> StepRecord:
@@ -280,12 +266,12 @@ class Run(OwnedRun, Player):
             await self.move(pivot=call.name)
         function = call.undo if undoes else call.function
         key = self.key_of(call) + (UNDO if undoes else "")
-        began = self.node.clock.time()
+        began = self.runs.clock.time()
         failed, busy = 0, not isinstance(function, Workflow)
         while True:
             if (failed or undoes) and (found := (await self.read()).get(key)) is not None:
                 return await self._concluded(found[0])
-            if self.node.leaving:
+            if self._workload.leaving:
                 raise Left
             self._busy += busy
             try:
@@ -317,26 +303,26 @@ class Run(OwnedRun, Player):
         level = logging.INFO if isinstance(failure, SILENT) and failed < _MANY_FAILURES else logging.WARNING
         text = "%s of %s failed and will be retried: %s"
         _log.log(level, text, call.name, self.path, _text(failure), exc_info=unexpected(failure))
-        await self.pause(retry.pause_s(failed, self.node.entropy.random(), failure))
+        await self.waits.pause(retry.pause_s(failed, self.runs.entropy.random(), failure))
         await self.check_owned()  # Or the retry could follow another node's undo.
         return True
 
     async def _attempt(
         self, call: StepCall, key: str, number: int, began: float, *, undoes: bool
     ) -> StepRecord:
-        node, function, name, timeout_s = self.node, call.function, call.name, call.timeout_s
+        function, name, timeout_s = call.function, call.name, call.timeout_s
         if undoes and call.undo:
             function, name, timeout_s = call.undo, f"undo {name}", None
         own = None
         if isinstance(function, SelfRecording):
             own = StepRecord(name, b"", self._detail(call, number, began))
         until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        execution = StepExecution(self, key, key.removesuffix(UNDO), own)
+        execution = StepExecution(self.journal, key, self.report, own)
         span, metadata = stepping(self._span, self.head, name, number)
         CURRENT.set(
             Call(
-                node.name,
-                node.bindings,
+                self._runtime.name,
+                self._runtime.bindings,
                 until,
                 metadata,
                 execution=execution,
@@ -398,11 +384,11 @@ class Run(OwnedRun, Player):
             ) from failure
         if unexpected(failure) is not None and not self.is_declared(failure):
             _log.error("%s of %s failed: %s", call.name, self.path, _text(failure), exc_info=failure)
-        cause = Cause.of(self.node.errors.to_failure(failure))
+        cause = Cause.of(self.runs.errors.to_failure(failure))
         return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
 
     def _detail(self, call: StepCall, attempts: int, began: float, cause: Cause | None = None) -> bytes:
-        now = self.node.clock.time()
+        now = self.runs.clock.time()
         took_s = now - began if now > began else 0.0
         return encode(Detail(now, self.payloads.mark(call.digest), cause, attempts, took_s, seen=self.seen))
 

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -23,7 +23,7 @@ from ...kernel import Runtime, read_all
 from ...kernel.telemetry import Counter, Meter
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.store import Check, Commit
-from ...ports.usage import Usage
+from .definition import WorkflowDefinition
 from .keys import joined, path_in_index
 from .ownership import delete, stale_pieces
 from .places import Places
@@ -31,9 +31,7 @@ from .queues import Queue
 from .records import Head, Status, read_head
 from .run import Run
 from .runs import POLL_S, WAKE, Runs
-
-if TYPE_CHECKING:
-    from .workflow import Workflow
+from .workload import MAX_RUNS, Workload
 
 __all__ = ["Runner"]
 
@@ -45,8 +43,6 @@ _AT_ONCE = 20
 """How many runs of a queue one commit takes."""
 _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
-_MAX_RUNS = 20_000
-"""How many runs a node works on. Others wait for a node that has room."""
 _MAX_TAKEOVERS = 10
 """A run is parked after this many takeovers in a row without a new record."""
 _GRACE_S = 0.02
@@ -58,14 +54,11 @@ _FIRST_PAGE = 32
 class Runner(Runs):
     """The runs that this node works on."""
 
-    def __init__(self, runtime: Runtime, workflows: Mapping[str, Workflow[..., Any]]) -> None:
+    def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         super().__init__(runtime, workflows)
-        self.name: str = runtime.name
-        self.bindings: Mapping[object, Any] = runtime.bindings
         self.runs: dict[str, Run] = {}
         """By path."""
-        self.leaving: bool = False
-        """Whether the node is shutting down, and starts nothing new."""
+        self.workload: Workload = Workload(self.runs)
         self.events: Counter = Counter(
             "coterie_workflow_events_total",
             "Runs of workflows: started, adopted, and how they ended.",
@@ -83,7 +76,7 @@ class Runner(Runs):
         """Whether a queue may have a place for a run that waits."""
 
     async def _create(self, head: Head) -> None:
-        if head.ready and self._has_room and not head.queue:
+        if head.ready and self.workload.has_room and not head.queue:
             owned = self._owned(head)
             await self._claim(self._creation(owned), [owned], adopted=False)
         elif head.queued:
@@ -103,14 +96,14 @@ class Runner(Runs):
 
     async def _wake_somebody(self, head: Head) -> None:
         self._due.set()
-        if not self._has_room or head.workflow not in self.workflows:
+        if not self.workload.has_room or head.workflow not in self.workflows:
             await super()._wake_somebody(head)
 
     # The life of a node.
 
     def prepare(self) -> None:
         """Let others tell this node that there is work."""
-        self._runtime.control.answer(WAKE, self.wake)
+        self.runtime.control.answer(WAKE, self.wake)
         self._membership.followers.append(lambda _event: self._orphaned.set())
         self._membership.followers.append(lambda _event: self._due.set())
 
@@ -128,7 +121,7 @@ class Runner(Runs):
 
     async def retire(self) -> None:
         """Take no new runs. Steps in progress may finish; runs that only wait are stopped."""
-        self.leaving = True
+        self.workload.leaving = True
         await self._background.stop()
         self._retired = tuple(self.runs.values())
         for run in self._retired:
@@ -140,7 +133,7 @@ class Runner(Runs):
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await asyncio.gather(*map(self._release, self._retired))
-                    await self._wake([node for node in self.nodes if node.id != self._runtime.id])
+                    await self._wake([node for node in self.nodes if node.id != self.runtime.id])
 
     async def _release(self, run: Run) -> None:
         """Hand a run over. Unlike a takeover from a dead node, this does not count against the run."""
@@ -153,7 +146,7 @@ class Runner(Runs):
 
     async def close(self) -> None:
         """Stop all runs without writing to the Store. Idempotent."""
-        self.leaving = True
+        self.workload.leaving = True
         await self._background.stop()
         runs = tuple(self.runs.values())
         for run in runs:
@@ -162,28 +155,14 @@ class Runner(Runs):
 
     # Work that this node takes.
 
-    @property
-    def _has_room(self) -> bool:
-        return not self.leaving and len(self.runs) < _MAX_RUNS
-
-    @property
-    def is_crowded(self) -> bool:
-        """Whether the node is close to its limit of runs."""
-        return len(self.runs) > 0.9 * _MAX_RUNS
-
-    @property
-    def usage(self) -> Usage:
-        """How many runs the node works on, and how many it may."""
-        return Usage("workflows", "runs", len(self.runs), _MAX_RUNS)
-
     def _owned(self, head: Head, **changes: Any) -> Head:
         """Return `head` with this node as the owner."""
-        claim, began = f"{self._runtime.id}.{next(self._claims)}", head.began or self.clock.time()
+        claim, began = f"{self.runtime.id}.{next(self._claims)}", head.began or self.clock.time()
         return msgspec.structs.replace(
             head,
             status=Status.RUNNING,
-            owner=self._runtime.id,
-            node=self.name,
+            owner=self.runtime.id,
+            node=self.runtime.name,
             claim=claim,
             began=began,
             due=0.0,
@@ -207,7 +186,8 @@ class Runner(Runs):
                 if other.version > version:
                     continue
                 other.stop()
-            run = self.runs[path] = Run(self, self.workflows[head.workflow], head, version, adopted=adopted)
+            workflow = self.workflows[head.workflow]
+            run = self.runs[path] = Run(self, self.workload, workflow, head, version, adopted=adopted)
             run.task.add_done_callback(partial(self._over, run))
             if adopted:
                 self.events.add((head.workflow, "adopted"))
@@ -223,7 +203,7 @@ class Runner(Runs):
             self._measure(run.head)
         if run.head.queue:
             self._has_places.set()
-        if not run.head.has_ended or len(self.runs) == _MAX_RUNS - 1:
+        if not run.head.has_ended or len(self.runs) == MAX_RUNS - 1:
             self._due.set()  # There is room, or the run itself may be due again, such as to be undone.
 
     def _measure(self, head: Head) -> None:
@@ -240,7 +220,7 @@ class Runner(Runs):
             now = self.clock.time()
             wake_at = now + POLL_S
             after, more = "", True
-            while more and self._has_room:
+            while more and self.workload.has_room:
                 page = await self.store.scan(
                     self.keys.due, after=after, limit=_PAGE if after else _FIRST_PAGE
                 )
@@ -274,7 +254,7 @@ class Runner(Runs):
     async def _take_queued(self, queue: Queue) -> float:
         """Take the runs that a queue has places for; return when its rate lets the next one begin."""
         places = Places(self.store, self.keys, queue)
-        while self._has_room and len(places.passed_over) < _PAGE:
+        while self.workload.has_room and len(places.passed_over) < _PAGE:
             indexes = await places.next(self.clock.time(), _AT_ONCE)
             if not indexes:
                 break
@@ -323,12 +303,12 @@ class Runner(Runs):
         while True:
             self._orphaned.clear()
             after = ""
-            while self._has_room and self._membership.membership.joined:
+            while self.workload.has_room and self._membership.membership.joined:
                 page = await self.store.scan(self.keys.owned, after=after, limit=1)
                 if not page.entries:
                     break
                 owner = page.entries[0].key[len(self.keys.owned) :].partition("/")[0]
-                if owner != self._runtime.id and not await self._membership.is_member(owner):
+                if owner != self.runtime.id and not await self._membership.is_member(owner):
                     _log.info("the node %s is gone: its workflows continue elsewhere", owner)
                     await self._adopt(owner)
                 after = f"{self.keys.owned}{owner}0"  # "0" comes after "/": on to the next owner.
@@ -337,7 +317,7 @@ class Runner(Runs):
     async def _adopt(self, owner: str) -> None:
         prefix = f"{self.keys.owned}{owner}/"
         after, more = "", True
-        while more and self._has_room:
+        while more and self.workload.has_room:
             page = await self.store.scan(prefix, after=after, limit=_PAGE)
             await self._take([entry.key for entry in page.entries])
             after, more = page.entries[-1].key if page.entries else "", page.more
@@ -350,7 +330,7 @@ class Runner(Runs):
         while True:
             await asyncio.sleep(POLL_S)
             known = {*self.runs, *self._claiming}
-            entries = await read_all(self.store, f"{self.keys.owned}{self._runtime.id}/")
+            entries = await read_all(self.store, f"{self.keys.owned}{self.runtime.id}/")
             owned = {path_in_index(entry.key): entry.key for entry in entries}
             for path in sorted(known - owned.keys()):
                 await self._stop_if_replaced(path)
@@ -367,8 +347,8 @@ class Runner(Runs):
 
     def _shares(self, indexes: Sequence[str]) -> list[list[str]]:
         """Divide runs among the nodes, this node's share first, so that nodes rarely race for a run."""
-        ids = sorted({self._runtime.id, *(node.id for node in self.nodes)})
-        rank = ids.index(self._runtime.id)
+        ids = sorted({self.runtime.id, *(node.id for node in self.nodes)})
+        rank = ids.index(self.runtime.id)
         shares: list[list[str]] = [[] for _ in ids]
         for index in indexes:
             shares[(zlib.crc32(index.encode()) - rank) % len(ids)].append(index)

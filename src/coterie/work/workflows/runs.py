@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -27,12 +27,15 @@ from ...kernel import Attempts, Operations, Retention, Runtime, Step, ask
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...ports import Clock, Entropy, Store
 from ...ports.background import backoff_s, wait_at_most
+from ...ports.codec import EncryptionKeys
 from ...ports.context import CURRENT, Principal, current, save_session
 from ...ports.store import ABSENT, Change, Check, Commit, Put, version_of
 from ...ports.wire import to_failure
+from .definition import WorkflowDefinition
 from .keys import Keys, joined
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
+from .player import Errors
 from .queries import Query
 from .queues import Queue
 from .records import (
@@ -49,11 +52,6 @@ from .records import (
 from .signals import Signal
 from .steps import StepExecution
 from .tracing import starting
-
-if TYPE_CHECKING:
-    from ...ports.codec import EncryptionKeys
-    from .player import Errors
-    from .workflow import Workflow
 
 __all__ = ["POLL_S", "WAKE", "Runs"]
 
@@ -72,13 +70,13 @@ _MAX_SIGNALS = 100
 class Runs:
     """The runs of an app: to start them, to wait for them, and to change their state."""
 
-    def __init__(self, runtime: Runtime, workflows: Mapping[str, Workflow[..., Any]]) -> None:
+    def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         ports = runtime.ports
         self.store: Store = ports.store
         self.clock: Clock = ports.clock
         self.entropy: Entropy = ports.entropy
         self.keys: Keys = Keys(runtime.app.name)
-        self.workflows: Mapping[str, Workflow[..., Any]] = workflows
+        self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
         self.signals: Collection[str] = runtime.app.declared(Signal)
         """The names of the signals of the app."""
         self.queries: Collection[str] = runtime.app.declared(Query)
@@ -86,7 +84,7 @@ class Runs:
         self.errors: Errors = cast("Any", runtime.app).errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
-        self._runtime = runtime
+        self.runtime: Runtime = runtime
         self._watches = 0
         """How many callers wait for the end of a run by a watch."""
         self._looking: dict[str, asyncio.Event] = {}
@@ -102,7 +100,12 @@ class Runs:
         return Payloads(self.store, self.entropy, self.keys, path, encryption)
 
     async def start(
-        self, workflow: Workflow[..., Any], id_: str, arguments: bytes, digest: bytes, options: Options
+        self,
+        workflow: WorkflowDefinition[..., Any],
+        id_: str,
+        arguments: bytes,
+        digest: bytes,
+        options: Options,
     ) -> str:
         """Start a run unless there is one with this id, and return its id."""
         if options.debounce_s:
@@ -120,7 +123,7 @@ class Runs:
 
     async def _new(
         self,
-        workflow: Workflow[..., Any],
+        workflow: WorkflowDefinition[..., Any],
         id_: str,
         arguments: bytes,
         digest: bytes,
@@ -152,7 +155,12 @@ class Runs:
         )
 
     async def _start_last(
-        self, workflow: Workflow[..., Any], name: str, arguments: bytes, digest: bytes, options: Options
+        self,
+        workflow: WorkflowDefinition[..., Any],
+        name: str,
+        arguments: bytes,
+        digest: bytes,
+        options: Options,
     ) -> str:
         """Debounce: postpone the latest run for `name` and replace its arguments, or start a new one."""
         latest = self.keys.latest(path_of(workflow.name, name))
@@ -212,7 +220,7 @@ class Runs:
         """Return the commit that creates a run. A step may start one only while it owns its own run."""
         commit, execution = self.keys.change(None, ABSENT, head), current().execution
         return (
-            joined(commit, Commit(checks=execution.run.checks))
+            joined(commit, Commit(checks=execution.owner.checks))
             if isinstance(execution, StepExecution)
             else commit
         )
@@ -232,7 +240,7 @@ class Runs:
         tenant = "" if head.principal is None else head.principal.tenant
         if who.kind == "node" and tenant in {"", who.tenant}:  # The app itself, at work for a tenant.
             return
-        if ("manage", workflow) in self._runtime.app.rules and tenant == who.tenant:
+        if ("manage", workflow) in self.runtime.app.rules and tenant == who.tenant:
             with suppress(PermissionDenied):
                 self.operations.authorize("manage", workflow, id_)
                 return
@@ -400,7 +408,7 @@ class Runs:
                     f"the run {path} has yet to take {len(pending)} signals",
                     hint=f"send {name!r} again later",
                 )
-            if (sessions := self._runtime.bindings.get("sessions")) is not None:
+            if (sessions := self.runtime.bindings.get("sessions")) is not None:
                 seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
                 pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
             put, unchanged = Put(place, encode([*pending, (name, sealed)])), Check(place, version_of(entry))
@@ -451,7 +459,7 @@ class Runs:
         if serving := [node for node in nodes if node.state is MemberState.SERVING]:
             node = serving[self.entropy.randbelow(len(serving))]
             with suppress(CoterieError):
-                return await ask(self._runtime.channels[node.address], WAKE, bool, timeout_s=1.0)
+                return await ask(self.runtime.channels[node.address], WAKE, bool, timeout_s=1.0)
         return False
 
 

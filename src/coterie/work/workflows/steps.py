@@ -10,20 +10,17 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from types import coroutine
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, TypeAlias, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
 
 from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration
-from ...kernel import Execution, SelfRecording, Step, StepRecord
+from ...kernel import Execution, Journal, Owner, SelfRecording, Step, StepRecord
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
-from .records import FOREVER_S
+from .records import FOREVER_S, UNDO
 from .signals import Signal
-
-if TYPE_CHECKING:
-    from .ownership import OwnedRun
 
 __all__ = [
     "Awaited",
@@ -168,15 +165,23 @@ class StepExecution(Execution):
     With `own`, the first change is the step itself, and its commit writes that record.
     """
 
-    def __init__(self, run: OwnedRun, key: str, step: str, own: StepRecord | None = None) -> None:
-        Execution.__init__(self, run.journal, f"{key}/", None if own is None else Step(run.journal, key, own))
-        self.run: OwnedRun = run
-        self._of = step  # The key of the step, also in its undo.
+    def __init__(
+        self,
+        journal: Journal,
+        key: str,
+        report: Callable[[str, bytes], Awaitable[None]],
+        own: StepRecord | None = None,
+    ) -> None:
+        Execution.__init__(self, journal, f"{key}/", None if own is None else Step(journal, key, own))
+        self.owner: Owner = journal.owner
+        self.report: Callable[[str, bytes], Awaitable[None]] = report
+        """Stores the run's answer to the query with a name."""
+        self._key = key
 
     @property
     def step_key(self) -> str:
-        """The idempotency key of the step."""
-        return hashlib.blake2b(self._of.encode(), digest_size=16).hexdigest()
+        """The idempotency key of the step, also in its undo."""
+        return hashlib.blake2b(self._key.removesuffix(UNDO).encode(), digest_size=16).hexdigest()
 
 
 def step(

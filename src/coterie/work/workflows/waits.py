@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -12,13 +12,12 @@ from ...kernel import StepRecord
 from ...ports.background import cancel_and_wait
 from ...ports.store import Check, Commit, Put, version_of
 from .keys import joined
-from .player import Left
+from .ownership import OwnedRun, is_cancelled
+from .player import Left, Player
 from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_signals
 from .runs import POLL_S
 from .steps import Coro, SleepCall, StepCall, WaitCall
-
-if TYPE_CHECKING:
-    from .run import Run
+from .workload import Workload
 
 __all__ = ["Waits"]
 
@@ -40,9 +39,11 @@ class _Wait(NamedTuple):
 class Waits:
     """The waits of one run. Once all its branches only wait, each raises `Left`, and `suspend` follows."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: OwnedRun, player: Player, workload: Workload) -> None:
         self._run = run
-        self._clock = run.node.clock
+        self._player = player
+        self._workload = workload
+        self._clock = run.runs.clock
         self._open: dict[str, _Wait] = {}
         self._suspended: tuple[_Wait, ...] = ()
 
@@ -52,7 +53,7 @@ class Waits:
         if record is None:
             now, key = self._clock.time(), run.key_of(call)
             record = StepRecord(call.name, encode(now + call.seconds), encode(Detail(now)))
-            if call.seconds > _SHORT_S and not run.gathers:  # One commit both records and suspends.
+            if call.seconds > _SHORT_S and not self._player.gathers:  # One commit both records and suspends.
                 put, due = await run.put(key, record), now + call.seconds
                 await run.move(put, status=Status.DUE, due=due, owner="", takeovers=0, idle=True)
                 raise Left
@@ -101,7 +102,7 @@ class Waits:
         try:
             while not (await asyncio.wait([task], timeout=POLL_S))[0]:
                 self._open.pop(call.position, None)
-                if self._run.node.is_crowded:
+                if self._workload.is_crowded:
                     now = self._clock.time()
                     away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _MAX_EVICTION_S)
                     self._open[call.position] = _Wait(now + away_s)
@@ -111,6 +112,16 @@ class Waits:
             self._open.pop(call.position, None)
             if not task.done():
                 await cancel_and_wait([task])
+
+    async def pause(self, seconds: float) -> None:
+        """Wait in memory, or raise `Left` if the node is shutting down."""
+        if self._workload.leaving:
+            raise Left
+        try:
+            await self._clock.sleep(seconds)
+        except asyncio.CancelledError:
+            if is_cancelled():
+                raise
 
     async def suspend(self) -> None:
         """If the run was left because it only waits, record what wakes it. Any node may then continue it."""
@@ -129,9 +140,9 @@ class Waits:
 
     async def _mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
         """Return the pending signals, and a check that fails if they change."""
-        node = self._run.node
-        key = node.keys.mail(self._run.head.path)
-        entry = await self._run.answer(partial(node.store.get, key))
+        runs = self._run.runs
+        key = runs.keys.mail(self._run.head.path)
+        entry = await self._run.answer(partial(runs.store.get, key))
         return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
 
     async def _idle(self, position: str, wait: _Wait) -> None:
@@ -139,19 +150,19 @@ class Waits:
         self._open[position] = wait
         try:
             self._leave_if_idle()
-            await self._run.pause(max(0.0, min(_POLL_S, wait.until - self._clock.time())))
+            await self.pause(max(0.0, min(_POLL_S, wait.until - self._clock.time())))
         finally:
             del self._open[position]
         if self._suspended:
             raise Left
 
     def _leave_if_idle(self) -> None:
-        run, waits = self._run, self._open.values()
-        if not self._suspended and len(waits) == run.branches:
+        waits = self._open.values()
+        if not self._suspended and len(waits) == self._player.branches:
             first = min(waits)
-            if first.until - self._clock.time() > _SHORT_S or (first.signal and not run.gathers):
+            if first.until - self._clock.time() > _SHORT_S or (first.signal and not self._player.gathers):
                 self._suspended = tuple(waits)
-        if self._suspended or run.halted:
+        if self._suspended or self._player.halted:
             raise Left
 
 

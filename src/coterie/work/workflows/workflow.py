@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import islice
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, get_type_hints, overload
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
-from ...kernel import Execution, checked_function, checked_name, current_step
+from ...kernel import Execution, current_step
 from ...kernel.execution import before_effect
 from ...kernel.tenancy import tenant_prefix
-from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
 from ...ports.context import current, load_session, note_failure
-from .body import Stuck
+from .definition import WorkflowDefinition
 from .history import fork, terminate
 from .options import OPTIONS, Options
 from .queries import Query
@@ -74,7 +72,7 @@ class Handle(Generic[R]):
         load_session(head.seen)
         if head.status is Status.DONE:
             # The run may be one of another version.
-            began: Workflow[..., R] = runs.workflows.get(head.workflow, self.workflow)
+            began: WorkflowDefinition[..., R] = runs.workflows.get(head.workflow, self.workflow)
             return began.result.decode(await runs.payloads(self.path).read(head.result))
         if head.cause is not None and head.has_ended:
             raise runs.errors.from_failure(head.cause.failure)
@@ -141,49 +139,8 @@ class Handle(Generic[R]):
         return Handle(self.workflow, id)
 
 
-class Workflow(Generic[P, R]):
+class Workflow(WorkflowDefinition[P, R]):
     """A function whose runs continue until they end, on another node if necessary."""
-
-    def __init__(
-        self,
-        name: str,
-        function: Callable[P, Coro[R]],
-        version: int = 1,
-        patches: tuple[str, ...] = (),
-        *,
-        encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
-        queue: Queue | None = None,
-    ) -> None:
-        if type(version) is not int or not 1 <= version <= 1_000_000:
-            raise InvalidConfiguration(
-                f"the version of the workflow {name} must be 1 or more, not {version!r}"
-            )
-        if isinstance(patches, str):
-            raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
-        self.base: str = checked_name("a workflow", name)
-        """The name that all versions share."""
-        self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
-        self.queue: Queue | None = queue
-        """The default queue of its runs."""
-        self.name: str = self.base + (f"@{version}" if version > 1 else "")
-        """Includes the version, unless that is 1: `checkout@2`."""
-        self.patches: tuple[str, ...] = tuple(patches)
-        """Changes to the body that apply only to newer runs; see `patched`."""
-        self._function = function
-        self._signature = inspect.signature(function)
-        self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
-        self._positional = sum(
-            each.kind is each.POSITIONAL_OR_KEYWORD for each in self._signature.parameters.values()
-        )
-        self.arguments: Codec[Any] = self._codec_of_arguments()
-        """For a Struct with a field for each parameter."""
-        self.result: Codec[R] = result_codec(function)
-        functools.update_wrapper(self, function)
-
-    def __repr__(self) -> str:
-        return f"<workflow {self.name}>"
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
@@ -358,76 +315,6 @@ class Workflow(Generic[P, R]):
                 hint="declare it with @app.workflow before the node starts, and use the same app",
             )
         return runs
-
-    def call(self, arguments: bytes) -> Coro[R]:
-        """Return the coroutine of the body; raise `InvalidArgument` if this version has other parameters."""
-        given = self.arguments.decode(arguments)
-        return self._function(**{name: getattr(given, name) for name in self._signature.parameters})  # type: ignore[call-arg]
-
-    def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
-        """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""
-        if not set(patches) <= set(self.patches):
-            raise InvalidArgument(
-                f"it began with the patches {', '.join(patches)}, and not all are known here"
-            )
-        self.arguments.decode(arguments)
-        find = self._find_unknown
-        if find is not None and (found := find(msgspec.msgpack.decode(arguments))):
-            raise InvalidArgument(f"its arguments have a field {found[1]!r}, which is not known here")
-
-    @functools.cached_property
-    def _find_unknown(self) -> Find | None:
-        return field_finder(self.arguments.info)  # Not before a run: a model may name types that come later.
-
-    def encode_result(self, value: R) -> bytes:
-        """Encode the result of a run; raise `Stuck` if it does not have the declared type."""
-        try:
-            encoded = self.result.encode(value)
-            self.result.decode(encoded)
-        except (*UNENCODABLE, InvalidArgument) as error:
-            raise Stuck(f"the result of the run cannot be stored: {error}") from error
-        return encoded
-
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        if not kwargs and len(args) == self._positional == len(self._defaults):  # The usual case is cheap.
-            return dict(zip(self._defaults, args, strict=True))
-        try:
-            return self._signature.bind(*args, **kwargs).arguments
-        except TypeError as error:
-            raise InvalidArgument(f"the workflow {self.name}: {error}") from None
-
-    def _encode(self, given: dict[str, Any]) -> bytes:
-        try:
-            encoded = self.arguments.encode(self.arguments.type(**given))
-        except UNENCODABLE as error:
-            raise InvalidArgument(
-                f"an argument of the workflow {self.name} cannot be stored: {error}"
-            ) from error
-        try:
-            self.arguments.decode(encoded)
-        except InvalidArgument as error:
-            raise InvalidArgument(f"the workflow {self.name}: {error.__cause__}") from error
-        return encoded
-
-    def _codec_of_arguments(self) -> Codec[Any]:
-        """Return how arguments are stored: by their names."""
-        checked_function("a workflow", self._function, allows=True)
-        hints, fields = get_type_hints(self._function, include_extras=True), []
-        for name, parameter in self._signature.parameters.items():
-            plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
-            if not plain or name in OPTIONS or name not in hints:
-                raise InvalidConfiguration(
-                    f"the parameter {name!r} of the workflow {self.name} needs a type, "
-                    "and cannot be *args or **kwargs",
-                    hint=f"it cannot be called {', '.join(sorted(OPTIONS))} either",
-                )
-            default = () if parameter.default is parameter.empty else (parameter.default,)
-            fields.append((name, hints[name], *default))
-        struct = msgspec.defstruct(f"{self.name}_arguments", fields, kw_only=True, forbid_unknown_fields=True)
-        try:
-            return codec_for(struct)
-        except InvalidConfiguration as error:
-            raise InvalidConfiguration(f"the workflow {self.name}: {error}") from error
 
 
 async def _acting(change: Coro[A]) -> A:

@@ -1,0 +1,139 @@
+"""`TopicDefinition`: the name, the partitions and the type of a topic, and how its records are read."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Generic, TypeVar
+from urllib.parse import urlsplit
+
+from ..errors import (
+    CorruptData,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    Outcome,
+    Unavailable,
+)
+from ..kernel import checked_name
+from ..kernel.tenancy import tenant_of
+from ..ports.codec import Codec, codec_for, type_name
+from ..ports.codec.encryption import EncryptionKeys, MissingKey
+from ..ports.external import TOMBSTONE
+from ..ports.log import Record
+from .formats import Format, Json, MessagePack, when_ready
+
+__all__ = ["TopicDefinition", "check_plain_functions"]
+
+E = TypeVar("E")
+
+_MAX_PARTITIONS = 1024
+_DEAD = "-dead"
+
+
+class TopicDefinition(Generic[E]):
+    """A topic as the program declares it. With `holds_dead_letters`, it takes those of the topic `name`."""
+
+    def __init__(
+        self,
+        name: str,
+        tp: type[E],
+        *,
+        key: Callable[[E], str] | None,
+        partitions: int,
+        retention_s: float,
+        at: str = "",
+        format: Format | None = None,  # noqa: A002
+        encrypt: EncryptionKeys | None = None,
+        per_tenant: bool = False,
+        holds_dead_letters: bool = False,
+    ) -> None:
+        self.name: str = checked_name("a topic", name) + (_DEAD if holds_dead_letters else "")
+        if type(partitions) is not int or not 1 <= partitions <= _MAX_PARTITIONS:
+            raise InvalidConfiguration(
+                f"the topic {name!r} must have 1 to {_MAX_PARTITIONS} partitions, not {partitions!r}"
+            )
+        if not issubclass(type(retention_s), int | float) or not 1 <= retention_s < float("inf"):
+            raise InvalidConfiguration(
+                f"the topic {name!r} keeps events for 1 s or more, not {retention_s!r}"
+            )
+        check_plain_functions(f"the topic {name!r}", key=key)
+        if not isinstance(format, Format | None):
+            raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
+        if at and (per_tenant or encrypt is not None):
+            raise InvalidConfiguration(f"the external topic {name!r} cannot be encrypted or kept per tenant")
+        self.encrypt: EncryptionKeys | None = encrypt
+        self.per_tenant: bool = per_tenant
+        self.type: type[E] = tp
+        self.codec: Codec[E] = codec_for(tp)
+        self.partitions: int = partitions
+        self.retention_s: float = retention_s
+        self.at: str = at
+        """The URL of the topic, if it belongs to other programs."""
+        url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
+        self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
+        self.has_keys: bool = key is not None or bool(at) or per_tenant
+        self._native = type(self.format) is MessagePack and not at
+        self.key: Callable[[E], str] | None = key
+        self.holds_dead_letters: bool = holds_dead_letters
+
+    def __repr__(self) -> str:
+        return f"<topic {self.name}>"
+
+    @property
+    def layout(self) -> tuple[object, ...]:
+        """All that decides how its records are read."""
+        return self.type, type(self.format), self.per_tenant, self.encrypt and self._ruled_as
+
+    def tenant_of(self, key: str) -> str:
+        """Return the tenant of the event with this stored key; empty unless the topic is per tenant."""
+        return tenant_of(key) if self.per_tenant else ""
+
+    @property
+    def _ruled_as(self) -> str:
+        """The topic whose rules apply: dead letters hold the same events as their topic."""
+        return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
+
+    def _scope(self, key: str) -> str:
+        return f"topic/{self._ruled_as}/{self.tenant_of(key)}"
+
+    def _decrypted(self, record: Record, keys: EncryptionKeys) -> Record:
+        try:
+            value = keys.decrypt(record.value, self._scope(record.key), record.key)
+        except MissingKey as error:  # The event is fine, so it waits for the key.
+            raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
+        except CorruptData as error:
+            raise InvalidArgument(error.message, hint=error.hint) from None
+        return Record(value, record.key, record.headers)
+
+    def decode(self, record: Record) -> E:
+        """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
+        if self.encrypt is not None:
+            record = self._decrypted(record, self.encrypt)
+        if self._native:
+            return self.codec.decode(record.value)
+        if not record.value and TOMBSTONE in record.headers:
+            try:
+                return self.codec.validate(None)
+            except InvalidArgument:
+                hint = f"declare the topic with the type {type_name(self.type)} | None"
+                raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
+        return self.format.decode(self.codec, record.value, dict(record.headers))
+
+    async def decoded(self, record: Record) -> E:
+        """Like `decode`, but wait for the schema of the record if the format has to look it up."""
+        try:
+            return await when_ready(self.decode, record)
+        except CoterieError:
+            raise
+        except Exception as error:  # From the program's own type or format. One event must not stop a reader.
+            raise InvalidArgument(f"decoding it raised {type(error).__name__}") from error
+
+
+def check_plain_functions(owner: str, **functions: object) -> None:
+    """Raise `InvalidConfiguration` unless each argument is None or a function that is not `async`."""
+    for name, function in functions.items():
+        if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
+            raise InvalidConfiguration(
+                f"{name}= of {owner} must be a function that is not async, not {function!r}"
+            )
