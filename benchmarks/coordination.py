@@ -22,6 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from coterie.node.engines import open_engine
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -53,7 +54,7 @@ async def opened(engine: str, folder: Path) -> AsyncIterator[dict[str, Turn]]:
         stack.push_async_callback(running.close)
         here = Coordination(store, "bench", clock=clock, entropy=entropy, node="n", lease_s=30.0)
         stack.push_async_callback(here.release)
-        call, lock = Call("n", {Coordination: here}), Lock("x", wait_s=None)
+        call, lock = Call("n", Bindings({Coordination: here})), Lock("x", wait_s=None)
 
         async def raw() -> None:
             await store.commit(Commit((Put("bench/raw", b""),)))

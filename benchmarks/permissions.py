@@ -17,6 +17,7 @@ from functools import partial
 import msgspec
 
 from coterie import App, Principal, Role, allow
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import Call, Metadata
 from coterie.security.permissions import Permissions
 
@@ -33,7 +34,9 @@ USERS = [
 def _timed(check: Callable[..., object], target: str, repeats: int) -> Sample:
     spent_s, encoded = 0.0, msgspec.msgpack.encode(USERS)
     for _ in range(repeats):
-        calls = [Call("", {}, None, each) for each in msgspec.msgpack.decode(encoded, type=list[Metadata])]
+        calls = [
+            Call("", Bindings(), None, each) for each in msgspec.msgpack.decode(encoded, type=list[Metadata])
+        ]
         began = time.process_time()
         for call in calls:
             check("read", target, "key", dict, call)

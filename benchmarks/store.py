@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from coterie.engines.sqlite.engine import SqliteEngine
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Check, Commit, Put
 from coterie.ports.system import SystemEntropy
@@ -152,7 +153,7 @@ async def bench(folder: Path, seconds: float) -> AsyncIterator[Bench]:
     raw = RawWriter(folder / "raw.db")
     words = StrongMap("words", bytes)
     binding = MapBinding(store=engine.store, prefix="bench/map/words/", entropy=SystemEntropy())
-    token = CURRENT.set(Call("bench", {words: binding}))
+    token = CURRENT.set(Call("bench", Bindings({(MapBinding, words): binding})))
     try:
         opened = Bench(engine, words, raw, folder / "raw.db", seconds)
         await opened.fill()

@@ -9,7 +9,6 @@ import click
 import msgspec
 
 from ..errors import NotFound
-from ..kernel import GlobalTransactions
 from ..node import App, NodeConfig
 from ..ports.context import current
 from ..state.strong.two_phase import Coordinator, GlobalTransaction
@@ -33,7 +32,7 @@ async def _with_coordinator(
     if not app.databases:
         raise NotFound(f"the app {app.name!r} declares no other databases", hint="app.database declares one")
     async with connected(app, config):
-        await body(current().bindings[GlobalTransactions])
+        await body(current().bindings[Coordinator])
 
 
 @command.command(

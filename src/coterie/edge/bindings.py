@@ -40,7 +40,7 @@ from .protocol import (
     Write,
 )
 
-__all__ = ["CentreOnly", "CentreRoute", "CentreStore", "EdgeAccess"]
+__all__ = ["CentreRoute", "CentreStore", "EdgeAccess", "centre_only"]
 
 T = TypeVar("T")
 
@@ -48,19 +48,22 @@ _MAX_UPDATE_BYTES = MAX_REQUEST_BYTES // 2
 _MAX_WATCHED_KEYS = 10_000
 
 
+def centre_only(what: str) -> Unsupported:
+    """Return the error for what needs the centre's engine. A lock that held on one edge would be a trap."""
+    return Unsupported(
+        f"an edge node cannot use {what}",
+        hint="write to an eventual map, and let the centre watch it; `this_edge()` tells where code runs",
+    )
+
+
 class CentreOnly:
-    """Stands in for what needs the centre's engine. A lock that held on one edge only would be a trap."""
+    """Offers a part of a port, and refuses the rest."""
 
     def __init__(self, what: str) -> None:
         self._what = what
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        raise Unsupported(
-            f"an edge node cannot use {self._what}",
-            hint="write to an eventual map, and let the centre watch it; `this_edge()` tells where code runs",
-        )
+        raise AttributeError(name) if name.startswith("__") else centre_only(self._what)
 
 
 class EdgeAccess:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn
 
 import msgspec
 
 from ..calls.services import ServiceBlock, ServiceSpec
-from ..calls.services.contracts import Provider
+from ..calls.services.contracts import Route
 from ..errors import InvalidConfiguration, Unsupported
 from ..kernel import Block, Runtime
 from ..kernel.declarations import Startable
@@ -19,13 +20,15 @@ from ..ports.background import Background
 from ..ports.context import current
 from ..state.coordination.block import coordination_of
 from ..state.coordination.coordination import Coordination
+from ..state.merged.access import Access
 from ..state.merged.maps import MergedMap
 from ..state.strong import StrongMap
 from ..state.strong.catalog import Catalog
 from ..state.strong.maps import MapBinding
-from ..state.strong.transactions import Transactional
+from ..state.strong.transactions import Transactional, TransactionBinding
 from ..work.schedules.schedule import Job, JobRunner, Tick
-from .bindings import CentreOnly, CentreRoute, CentreStore, EdgeAccess
+from ..work.workflows.runs import Runs
+from .bindings import CentreRoute, CentreStore, EdgeAccess, centre_only
 from .client import Edge
 from .disk import Disk
 from .protocol import Traffic
@@ -58,12 +61,12 @@ class EdgeBlock(Block):
         await self.disk.open()
         self.edge = bindings[Edge] = Edge(runtime, self.disk)
         self._opened = True
-        bindings.update(
-            dict.fromkeys(app.declared(MergedMap).values(), EdgeAccess(runtime, self.disk, self.edge))
-        )
+        access = EdgeAccess(runtime, self.disk, self.edge)
+        for merged in app.declared(MergedMap).values():
+            bindings[Access, merged] = access
         for name, declared in app.declared(StrongMap).items():
             store: Any = CentreStore(runtime, self.edge, name)
-            bindings[declared] = MapBinding(
+            bindings[MapBinding, declared] = MapBinding(
                 store=store, prefix=store.prefix, entropy=runtime.ports.entropy, operations=runtime.operations
             )
         self._route_calls()
@@ -72,17 +75,14 @@ class EdgeBlock(Block):
 
     def _refuse_the_rest(self) -> None:
         app, bindings = self.runtime.app, self.runtime.bindings
-        bindings[Coordination] = CentreOnly("locks, elections, barriers or sequences")
-        bindings[Transactional] = bindings[Catalog] = CentreOnly("transactions, put_many, indexes or ttl_s")
-        if "workflows" in app.features:
-            from ..work.workflows.runs import Runs
-
-            bindings[Runs] = CentreOnly("workflows")
+        bindings.refuse(Coordination, partial(centre_only, "locks, elections, barriers or sequences"))
+        for kind in (TransactionBinding, Catalog):
+            bindings.refuse(kind, partial(centre_only, "transactions, put_many, indexes or ttl_s"))
+        bindings.refuse(Runs, partial(centre_only, "workflows"))
         where = "" if self.runtime.node else " from another process"
         for what, declared in app.everything:
-            refusal = CentreOnly(f"the {what} {declared.name!r}{where}")
             with suppress(TypeError):  # What cannot be hashed, such as quotas, is no handle.
-                bindings.setdefault(declared, refusal)
+                bindings.refuse(declared, partial(centre_only, f"the {what} {declared.name!r}{where}"))
 
     def _actors(self) -> list[ServiceSpec]:
         if "actors" not in self.runtime.app.features:
@@ -100,7 +100,8 @@ class EdgeBlock(Block):
             hint = f"there are: {', '.join(sorted(services)) or 'none'}"
             raise InvalidConfiguration(f"local_services: the app has no service {min(unknown)!r}", hint=hint)
         route = CentreRoute(self.edge, sorted({*app.services, *app.clients} - local))
-        self.runtime.bindings.update({(Provider, name): route for name in route.serving})
+        for name in route.serving:
+            self.runtime.bindings[Route, name] = route
 
     def _refuse_messages(self) -> None:
         """Actors live in the centre, so the edge's own callers cannot reach any here."""

@@ -65,8 +65,7 @@ class EdgeStatus(msgspec.Struct, frozen=True):
 
 def this_edge() -> Edge | None:
     """Return the edge that the running code is on, or None in the centre."""
-    edge: Edge | None = current().bindings.get(Edge)
-    return edge
+    return current().bindings.get(Edge)
 
 
 class Edge:

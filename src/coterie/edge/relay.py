@@ -67,7 +67,7 @@ async def write(mapping: StrongMap[Any], request: Write) -> int:
 async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
     """Call a method as the gateway does for an HTTP client, and return its encoded result."""
     admit("call", request.target.partition("(")[0][:200])
-    dispatcher, sessions = runtime.block(ServiceBlock).dispatcher, runtime.bindings.get("sessions")
+    dispatcher, sessions = runtime.block(ServiceBlock).dispatcher, runtime.sessions
     assert dispatcher is not None  # noqa: S101 - the node is running
     hosted, values = dispatcher.accept(request.target, request.body)
     method = hosted.spec
@@ -81,6 +81,6 @@ async def invoke(runtime: Runtime, request: Invoke, timeout_s: float) -> bytes:
         method.arguments_json.type(**arguments),
         timeout_s=timeout_s,
         metadata=metadata,
-        session=sessions and sessions.start(),
+        session=sessions.start() if sessions else None,
     )
     return method.result.encode(result)

@@ -259,7 +259,7 @@ class Session:
                     f"{who} has used up its quota of {limit:,} bytes in the centre",
                     hint=f"delete old keys in the centre, raise [gateway] max_edge_bytes, {_DISCARD}",
                 )
-        budgets: Budgets | None = self._runtime.bindings.get(Budgets)
+        budgets = self._runtime.bindings.get(Budgets)
         if budgets is not None and centre.merged[feed.log.name].per_tenant:
             added = Counter[str]()
             for patch in patches:

@@ -15,6 +15,7 @@ from ..kernel.telemetry import Counter, Family, Key, Meter, Reading, gauge
 from ..ports import Queue
 from ..ports.background import Background
 from ..ports.codec import fingerprint
+from ..ports.external import ExternalTopic
 from ..ports.store import Entry
 from ..ports.usage import Usage, queues_of
 from .consumer import Consumer
@@ -35,6 +36,21 @@ __all__ = ["TopicBlock"]
 
 _SAVE_S = 1.0
 """The part of a shutdown that is kept for saving the cursors."""
+
+
+def _external(
+    runtime: Runtime, topics: Iterable[Topic[Any]]
+) -> tuple[dict[Topic[Any], ExternalTopic], dict[Topic[Any], Topic[Any]]]:
+    """Return where topics of others are kept and, for each topic on a queue, the topic that sends to it."""
+    logs, sending = {}, {}
+    for topic in topics:
+        found = runtime.ports.external.get(topic.name)
+        if isinstance(found, Queue):
+            sending[topic], sender = sending_topic(runtime, topic, found)
+            logs[sending[topic]] = sender
+        elif found is not None:
+            logs[topic] = found
+    return logs, sending
 
 
 def _unit(name: str, topic: Topic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
@@ -79,12 +95,12 @@ class TopicBlock(Block):
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
                 hint="add one that does: etcd+nats, for instance",
             )
-        sending = {each: sending_topic(runtime, each) for each in topics if (Queue, each) in runtime.bindings}
+        logs, sending = _external(runtime, topics)
         topics = [*sending.values(), *topics]
         for topic in topics:
             sender = self._publishers[sending[topic]] if topic in sending else None
-            publisher = Publisher(runtime, self._keys, topic, sender)
-            self._publishers[topic] = runtime.bindings[topic] = publisher
+            publisher = Publisher(runtime, self._keys, topic, logs.get(topic), sender)
+            self._publishers[topic] = runtime.bindings[Publisher, topic] = publisher
             if isinstance(publisher.log, ExternalLog):
                 await publisher.log.open()
         views = runtime.app.declared(View).values()
@@ -198,7 +214,7 @@ class TopicBlock(Block):
         if self._groups is not None:
             lag = self._lag.by_subscription()
             for name, each in self.runtime.app.declared(Subscription).items():
-                meter: Meter = self.runtime.bindings[Meter, each]
+                meter = self.runtime.bindings[Meter, each]
                 yield ("group", each.group, each.topic.name), meter.reading(lag[name])
 
     def queues(self) -> Iterable[Usage]:

@@ -63,7 +63,7 @@ class DeadLetters:
 
     async def replay(self, letter: DeadLetter) -> bool:
         """Publish the event again under its old id, for its group only. False if it is already resolved."""
-        publisher: Publisher = self._runtime.bindings[self._topic]
+        publisher = self._runtime.bindings[Publisher, self._topic]
         record = letter.stored.record
         if header(record, OMITTED):
             raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
@@ -100,7 +100,7 @@ class DeadLetters:
         """Return each partition that may hold letters, with the prefix of its markers and its bounds."""
         keys, found = Keys(self._runtime.app.name), []
         for source in self._sources:
-            publisher: Publisher = self._runtime.bindings[source]
+            publisher = self._runtime.bindings[Publisher, source]
             await publisher.create()
             for partition in range(source.partitions):
                 bounds = await publisher.log.bounds(publisher.name, partition)

@@ -34,8 +34,10 @@ class ExternalLog:
     the app keeps in its Store. A header counts only for the value and the partition that it was signed for.
     """
 
-    def __init__(self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any]) -> None:
-        self.external: ExternalTopic = runtime.bindings[ExternalTopic, topic]
+    def __init__(
+        self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any], external: ExternalTopic
+    ) -> None:
+        self.external = external
         self._runtime = runtime
         self._topic = topic
         self._writer_key = keys.writer(topic.name)

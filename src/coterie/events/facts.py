@@ -79,7 +79,7 @@ class TopicFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
     """Return the facts of a topic, with the groups that the app declares and those that it once did."""
-    publisher: Publisher = runtime.bindings[topic]
+    publisher = runtime.bindings[Publisher, topic]
     await publisher.create()
     names = {each.group for each in runtime.app.declared(Subscription).values() if each.topic is topic}
     for entry in await read_all(runtime.ports.store, Keys(runtime.app.name).cursors):
@@ -98,7 +98,7 @@ async def facts_of(runtime: Runtime, topic: Topic[Any]) -> TopicFacts:
 
 
 async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition: int) -> PartitionFacts:
-    publisher: Publisher = runtime.bindings[topic]
+    publisher = runtime.bindings[Publisher, topic]
     store, keys, unit = runtime.ports.store, Keys(runtime.app.name), f"{group}/{topic.name}"
     declared = runtime.app.declared(Subscription).get(unit)
     cursor, bounds, lag = await publisher.backlog(unit, partition, declared.start if declared else "earliest")

@@ -60,7 +60,7 @@ class Handler:
         self._runtime = runtime
         self._random = runtime.ports.entropy.random
         self._counter = counter
-        self._sessions = runtime.bindings.get("sessions")
+        self._sessions = runtime.sessions
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler
 
     def count(self, what: str, events: int = 1) -> None:

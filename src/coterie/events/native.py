@@ -16,7 +16,7 @@ from ..errors import CoterieError, Unsupported
 from ..kernel import Runtime
 from ..kernel.partitions.groups import Groups, Ownership
 from ..ports.background import Background
-from ..ports.external import ExternalTopic, GroupMember, HasGroups
+from ..ports.external import GroupMember, HasGroups
 from ..ports.store import Commit, Put
 from .consumer import Consumer
 from .events import encode
@@ -37,7 +37,7 @@ class NativeGroup:
     """This node's membership in the broker's group."""
 
     def __init__(self, runtime: Runtime, subscription: Subscription[object]) -> None:
-        external = runtime.bindings.get((ExternalTopic, subscription.topic))
+        external: object = runtime.ports.external.get(subscription.topic.name)
         if not isinstance(external, HasGroups):
             raise Unsupported(
                 f"{subscription!r} has native=True, which needs a topic with at='kafka://...'",

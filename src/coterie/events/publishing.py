@@ -62,10 +62,14 @@ class Publisher:
     """Writes events to the partitions of a topic, and reads them."""
 
     def __init__(
-        self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any], sender: Publisher | None = None
+        self,
+        runtime: Runtime,
+        keys: Keys,
+        topic: TopicDefinition[Any],
+        external: ExternalTopic | None,
+        sender: Publisher | None,
     ) -> None:
-        external = (ExternalTopic, topic) in runtime.bindings
-        log = ExternalLog(runtime, keys, topic) if external else runtime.ports.log
+        log = runtime.ports.log if external is None else ExternalLog(runtime, keys, topic, external)
         assert log is not None  # noqa: S101 - the block has seen to it
         self.log: Log = log
         self.name: str = f"{runtime.app.name}.{topic.name}"

@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from ..errors import Conflict, LeaseLost, Unsupported
 from ..kernel import Retention, Runtime, read_all
@@ -62,7 +62,7 @@ class Inbox:
         self._publisher = publisher
         self._groups = groups
         self._topic = groups[0].topic
-        self._queue: Queue = runtime.bindings[Queue, self._topic]
+        self._queue: Queue = cast("Queue", runtime.ports.external[self._topic.name])
         self._keys = Keys(runtime.app.name)
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
@@ -200,13 +200,11 @@ class Inbox:
         return Record(record.value, key, tuple((escaped(name), text) for name, text in record.headers))
 
 
-def sending_topic(runtime: Runtime, topic: Topic[Any]) -> Topic[Any]:
-    """Return the internal topic that takes what is published to `topic`, and sends it to the queue."""
+def sending_topic(runtime: Runtime, topic: Topic[Any], queue: Queue) -> tuple[Topic[Any], ExternalTopic]:
+    """Return the internal topic that takes what is published to `topic`, and what sends that to `queue`."""
     sending = copy.copy(topic)
     sending.name, sending.partitions = f"{topic.name}:out", 1
-    sender: ExternalTopic = _Sender(runtime, runtime.bindings[Queue, topic])
-    runtime.bindings[ExternalTopic, sending] = sender
-    return sending
+    return sending, _Sender(runtime, queue)
 
 
 class _Sender:

@@ -53,7 +53,7 @@ async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) 
     """Have a group handle all events from an offset on. Unhandled events before it are not skipped."""
     store, keys = runtime.ports.store, Keys(runtime.app.name)
     key, owner = keys.cursor(subscription.name, to.partition), keys.owner(subscription.name, to.partition)
-    publisher: Publisher = runtime.bindings[subscription.topic]
+    publisher = runtime.bindings[Publisher, subscription.topic]
     before = await publisher.log.read(
         publisher.name, to.partition, max(0, to.offset - _LOOK_BACK), limit=_LOOK_BACK
     )

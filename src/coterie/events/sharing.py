@@ -16,7 +16,7 @@ from ..errors import AlreadyExists, Conflict
 from ..kernel import Operation, Runtime
 from ..ports.background import backoff_s
 from ..ports.log import Stored
-from ..state.strong import GroupMember, NeedsOwnCommit, Transactional, TransactionGroup
+from ..state.strong import GroupMember, NeedsOwnCommit, TransactionBinding, TransactionGroup
 from .checkpoints import Checkpoint, EventExecution, done_step
 from .handling import Handler
 from .outages import OUTAGES, outage_pause_s
@@ -46,7 +46,7 @@ class SharedCommits:
     ) -> None:
         transaction = handler.subscription.transaction
         assert transaction is not None  # noqa: S101 - other handlers have nothing to share
-        self.group: TransactionGroup = TransactionGroup(runtime.bindings[Transactional], transaction)
+        self.group: TransactionGroup = TransactionGroup(runtime.bindings[TransactionBinding], transaction)
         self.closed: bool = False
         """Whether the next commit is full or under way, so that no further handler should start."""
         self._random = runtime.ports.entropy.random

@@ -24,13 +24,12 @@ from ..calls.resilience import Retry
 from ..errors import (
     InvalidArgument,
     InvalidConfiguration,
-    NotRunning,
 )
 from ..kernel import checked_function, checked_name
 from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
 from ..ports.codec import UNENCODABLE
-from ..ports.context import CURRENT, current
+from ..ports.context import CURRENT, bound, current
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
 from ..ports.store import Put, validate_key
@@ -260,10 +259,7 @@ class Topic(TopicDefinition[E]):
 
     def binding(self) -> Publisher:
         """Return what publishes on the node that the calling code runs on."""
-        found: Publisher | None = current().bindings.get(self)
-        if found is None:
-            raise NotRunning(f"the topic {self.name!r} is not declared by the app that runs here")
-        return found
+        return bound(Publisher, self)
 
 
 def _merged(own: Mapping[str, str], given: GivenHeaders) -> tuple[tuple[str, str], ...]:

@@ -20,6 +20,7 @@ from ..kernel import Runtime
 from ..kernel.telemetry import Counter, Family, Histogram, gauge
 from ..kernel.telemetry.logs import logged_as
 from ..ports import Clock
+from ..ports.bindings import Bindings
 from ..ports.context import Call, Metadata, trace_ids
 from ..ports.usage import Usage
 from .access import OPEN_PATHS, Access
@@ -86,7 +87,7 @@ class Gateway:
         self._config = config
         self._mounted = mounted
         self._tracer = None if runtime is None else runtime.operations.tracer
-        self._sessions = None if runtime is None else runtime.bindings.get("sessions")
+        self._sessions = None if runtime is None else runtime.sessions
         self._access = _access(config, runtime, mounted=mounted)
         self._methods: dict[str, MethodSpec] = {
             f"/{service.name}/{method.name}": method
@@ -218,7 +219,7 @@ class Gateway:
             call_metadata = msgspec.structs.replace(call_metadata or Metadata(), principal=exchange.principal)
             if method.streaming:
                 timeout_s = min(timeout_s, exchange.expires - self._backend.clock.time())
-        session = self._sessions and exchange.resume(self._sessions)
+        session = exchange.resume(self._sessions) if self._sessions else None
         body = await read_body(receive, headers, self._config.max_body_bytes)
         given = arguments(method, headers, body)
         guard.called(timeout_s, watch_now=method.streaming)
@@ -298,7 +299,7 @@ class Gateway:
             isinstance(error, RemoteError) and error.remote_traceback
         )
         level, cause = (logging.WARNING, None) if elsewhere else (logging.ERROR, error)
-        ids, own = trace_ids(), trace_ids(Call("", {}, None, exchange.metadata))
+        ids, own = trace_ids(), trace_ids(Call("", Bindings(), None, exchange.metadata))
         if ids and own and ids.request_id == own.request_id:  # The line gets the id, and repeats are counted.
             logger.log(level, "internal error at %s: %s", exchange.path, error, exc_info=cause)
             return ids.request_id

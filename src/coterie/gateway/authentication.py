@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ..errors import Conflict, InvalidConfiguration, PermissionDenied
 from ..kernel import Runtime
 from ..kernel.rules import Action
+from ..ports.bindings import Bindings
 from ..ports.context import Call, Metadata, Principal
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..security.api_keys import ApiKeys
@@ -112,7 +113,9 @@ class AuthenticatingAccess(Access):
             if who is not None:
                 permissions.check(who, action, target)
             if key is not None:
-                permissions.authorize(action, target, key, call=Call("", {}, None, Metadata(principal=who)))
+                permissions.authorize(
+                    action, target, key, call=Call("", Bindings(), None, Metadata(principal=who))
+                )
         except PermissionDenied:
             if who is not ANONYMOUS:
                 raise

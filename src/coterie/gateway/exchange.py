@@ -13,8 +13,7 @@ from .problems import HttpError
 from .request import Headers, Scope, Send
 
 if TYPE_CHECKING:
-    from ..kernel.sessions.block import SessionBlock
-    from ..kernel.sessions.session import Session
+    from ..kernel.sessions.session import Session, Sessions
 
 __all__ = [
     "DRAINS",
@@ -100,7 +99,7 @@ class Exchange:
         # The response to HEAD has the length of the body, but not the body.
         await self.send({"type": "http.response.body", "body": b"" if self.method == "HEAD" else body})
 
-    def resume(self, sessions: SessionBlock) -> Session:
+    def resume(self, sessions: Sessions) -> Session:
         """Return the client's causal session. The response gets its new token."""
         from .sessions import resume_session
 

@@ -10,8 +10,7 @@ from ..errors import InvalidArgument
 from .request import Scope, Send, cookie
 
 if TYPE_CHECKING:
-    from ..kernel.sessions.block import SessionBlock
-    from ..kernel.sessions.session import Session
+    from ..kernel.sessions.session import Session, Sessions
 
 __all__ = ["resume_session"]
 
@@ -19,7 +18,7 @@ _SEEN = b"coterie-seen"
 _MAX_TOKENS = 16
 
 
-def resume_session(sessions: SessionBlock, scope: Scope, send: Send) -> tuple[Session, Send]:
+def resume_session(sessions: Sessions, scope: Scope, send: Send) -> tuple[Session, Send]:
     """Return the session of a request, and a `send` that adds its new token to the response.
 
     Raises `InvalidArgument` for a malformed header. A malformed cookie is replaced: no user could repair it.
@@ -33,9 +32,7 @@ def resume_session(sessions: SessionBlock, scope: Scope, send: Send) -> tuple[Se
         raise InvalidArgument(f"Coterie-Stale must be true or false, not {stale!r:.40}")
     session = sessions.start()
     session.stale = stale == "true"
-    name = (
-        f"coterie-seen-{sessions.runtime.app.name}"  # Apps on one host share cookies, whatever their ports.
-    )
+    name = f"coterie-seen-{sessions.app}"  # Apps on one host share cookies, whatever their ports.
     stored = cookie({b"cookie": b";".join(values(b"cookie"))}, name)
     tokens = b",".join(values(_SEEN) or [b"cookie"]).decode("latin-1").split(",")
     if len(tokens) > _MAX_TOKENS:

@@ -33,7 +33,7 @@ from .request import Disconnected, Receive, check_content_type, read_body
 from .tickets import Ticket
 
 if TYPE_CHECKING:
-    from ..kernel.sessions.block import SessionBlock
+    from ..kernel.sessions.session import Sessions
 
 __all__ = ["PARAMETERS", "TopicStreams"]
 
@@ -72,7 +72,7 @@ class TopicStreams:
     """Serves the topics that the configuration names."""
 
     def __init__(
-        self, backend: Backend, config: GatewayConfig, access: Access, sessions: SessionBlock | None
+        self, backend: Backend, config: GatewayConfig, access: Access, sessions: Sessions | None
     ) -> None:
         for name in config.topics:
             if name not in backend.topics:

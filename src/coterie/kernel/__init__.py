@@ -1,6 +1,5 @@
 """What every block of a node stands on: declarations, operations, and the runtime that joins the blocks."""
 
-from .block import Block, Requirement
 from .channels import Channels
 from .contention import Attempts
 from .control import Control, ask, ask_at
@@ -20,8 +19,9 @@ from .execution import (
 from .leases import StoreLease
 from .operations import KINDS, Kind, Observer, Operation, Operations
 from .reading import follow, read_all
+from .requirement import Requirement
 from .retention import Retention
-from .runtime import Ports, Runtime
+from .runtime import Block, Ports, Runtime
 from .settings.config import NodeConfig
 
 __all__ = [

@@ -8,8 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from .block import Block
-from .runtime import Runtime
+from .runtime import Block, Runtime
 from .telemetry import Family, counter
 from .telemetry.log_output import LogHandler
 from .telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels

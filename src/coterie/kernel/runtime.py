@@ -1,4 +1,4 @@
-"""`Runtime`: an app at work in this process, made of blocks on top of ports."""
+"""`Runtime`, an app at work in this process, and `Block`, the parts that it is made of."""
 
 from __future__ import annotations
 
@@ -7,29 +7,34 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
 from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
 from ..ports.background import Background
+from ..ports.bindings import Bindings
 from ..ports.context import Call
-from .block import Block
+from ..ports.external import ExternalTopic
+from ..ports.participant import Participant
+from ..ports.queue import Queue
+from ..ports.store import Entry
+from ..ports.tls import Credentials
+from ..ports.usage import Usage
 from .channels import Channels
 from .control import Control
 from .declarations import Declarations
 from .operations import Observer, Operations
+from .requirement import Requirement
 from .results import EncryptedResults
+from .sessions.session import Sessions
 from .settings.config import NodeConfig
-from .telemetry import Family
+from .telemetry import Family, Key, Reading
 
-if TYPE_CHECKING:
-    from ..ports.tls import Credentials
+__all__ = ["Block", "Ports", "Runtime"]
 
-__all__ = ["Ports", "Runtime"]
-
-B = TypeVar("B", bound=Block)
+B = TypeVar("B", bound="Block")
 
 _LEAVE_S = 5.0
 """How long the blocks may take to give back what they hold."""
@@ -48,12 +53,17 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """Only if the node has started without its engine: is set once the engine is open."""
     credentials: Credentials | None = None
     """What the wire uses for mutual TLS, if anything."""
+    databases: Mapping[str, Participant] = {}
+    """The app's other databases, by name."""
+    external: Mapping[str, ExternalTopic | Queue] = {}
+    """The topics and queues that belong to other programs, by the name of their declaration."""
 
 
 class Runtime:
     """The blocks of one node, or of one connection, and what they share.
 
     `node` says whether others can call it. `timeout_s` is the deadline of calls that have none otherwise.
+    `fail` shuts the node down when it must not continue.
     """
 
     def __init__(
@@ -67,6 +77,7 @@ class Runtime:
         node: bool,
         observers: Iterable[Observer] = (),
         timeout_s: float | None = None,
+        fail: Callable[[CoterieError], None] = lambda _error: None,
     ) -> None:
         self.app = app
         self.config = config
@@ -92,14 +103,17 @@ class Runtime:
         """A fingerprint of the type of each topic."""
         self.indexes: tuple[str, ...] = ()
         """The secondary indexes that it declares."""
-        self.pending: Callable[[], int] = lambda: 0
-        """Returns how many calls it is answering."""
-        self.fail: Callable[[CoterieError], None] = lambda _error: None
-        """Shuts the node down because it must not continue."""
-        self.bindings: dict[object, Any] = {}
-        """What handles and blocks find here: by declaration, or by type."""
+        self.fail = fail
+        self.bindings: Bindings = Bindings()
+        """What handles find on this node."""
+        self.bindings[Entropy] = ports.entropy
         self.call: Call = Call(self.name, self.bindings)
         """The root call: handles work in code for which it is the current one."""
+        self.sessions: Sessions | None = None
+        """Starts causal sessions, if the app has any."""
+        if "sessions" in app.features:
+            self.sessions = self.bindings[Sessions] = Sessions(app.name)
+            self.call.session = self.sessions.start()
         self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)
         self.results: EncryptedResults | None = None
         """How journals and replies store results, unless as they are."""
@@ -111,8 +125,6 @@ class Runtime:
         self._stack.push_async_callback(self.channels.close)
         self._deferred: list[Callable[[], Awaitable[object]]] = []
         self._background = Background(ports.entropy.random)
-        self.on_datagram: Callable[[bytes, str], None] = _drop
-        """Takes what other nodes send without being asked."""
         self.blocks: tuple[Block, ...] = ()
         for block in blocks:  # A block may look for those before it.
             self.blocks += (block(self),)
@@ -189,9 +201,9 @@ class Runtime:
         for block in self.blocks:
             await block.close()
 
-    def datagram(self, body: bytes, peer: str) -> None:
-        """Take what another node has sent without being asked."""
-        self.on_datagram(body, peer)
+    def pending(self) -> int:
+        """Return how many calls the node is answering."""
+        return sum(block.pending for block in self.blocks)
 
     def not_ready(self) -> list[str]:
         """Return why no traffic should come now; empty when the node is ready."""
@@ -207,7 +219,81 @@ class Runtime:
             yield from block.collect()
 
 
-def _drop(body: bytes, peer: str) -> None: ...
+class Block:
+    """What one block does on a node, or in a connection, which only calls.
+
+    `coterie.node.blocks` lists the blocks of an app. Each node makes one instance of each, and
+    calls the methods below in the order of that list; a block overrides those that it needs.
+
+        open -> [ prepare -> run -> retire -> drain -> ] leave -> close        [ ]: only on nodes
+
+    A block finds another one with `runtime.block`. Handles find what it offers in `runtime.bindings`.
+    """
+
+    name: ClassVar[str]
+    """How the block is called in `coterie status`."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime = runtime
+
+    @classmethod
+    def requires(cls, app: Declarations) -> Iterable[Requirement]:
+        """Return what the declarations of `app` need of the engine. A node checks it before it starts."""
+        return ()
+
+    @classmethod
+    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
+        """Return for how long an entry with a lease is kept when the app's data moves to another engine.
+
+        0, the default, is for entries of nodes that run. Entries without a lease always move.
+        """
+        return 0.0
+
+    async def open(self) -> None:
+        """Make the handles of the app work: put what they lead to into `runtime.bindings`."""
+
+    async def prepare(self) -> None:
+        """Start what answers other nodes. Handles work already; no other node calls this one yet."""
+
+    async def run(self) -> None:
+        """Begin what the node does by itself. It answers calls from now on."""
+
+    async def retire(self) -> None:
+        """Take nothing new, and let others take over. Bounded by the time that the node has to drain."""
+
+    async def drain(self, timeout_s: float) -> None:
+        """Wait for what was accepted, at most for `timeout_s`."""
+
+    async def leave(self) -> None:
+        """Give back what the node holds in the Store, so that nobody has to wait for a lease to expire."""
+
+    async def close(self) -> None:
+        """Stop without a word to anyone, as a crash would. Idempotent; also after `open` has failed."""
+
+    @property
+    def pending(self) -> int:
+        """How many calls the block is answering."""
+        return 0
+
+    def not_ready(self) -> Iterable[str]:
+        """Return why the node should get no traffic now, one sentence a reason."""
+        return ()
+
+    def readings(self) -> Iterable[tuple[Key, Reading]]:
+        """Return the rate, errors and duration of the block's work. The node asks every few seconds."""
+        return ()
+
+    def queues(self) -> Iterable[Usage]:
+        """Return how full the block's queues and pools are."""
+        return ()
+
+    def collect(self) -> Iterable[Family]:
+        """Return the block's other metrics. The node asks only at a scrape or a push."""
+        return ()
+
+    def status(self) -> Mapping[str, Any]:
+        """Return what `coterie status` shows of the block: plain values by name."""
+        return {}
 
 
 async def _within(timeout_s: float, work: Any) -> None:

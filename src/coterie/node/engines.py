@@ -139,12 +139,12 @@ async def open_engines(
     return Opened(store, log, tuple(opened.values()))
 
 
-def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[object, Participant]:
+def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[str, Participant]:
     """Return what the other databases of an app are reached by. They connect when they are first used.
 
     Raises `InvalidConfiguration` if there is no URL for one. Mere callers may do without.
     """
-    opened: dict[object, Participant] = {}
+    opened: dict[str, Participant] = {}
     for database in app.declared(Database).values():
         url = database.url or os.environ.get(database.variable, "")
         if not url and node:
@@ -160,13 +160,13 @@ def open_databases(app: Declarations, *, node: bool, entropy: Entropy) -> dict[o
                     hint="name one that can, or use a workflow with an undo",
                 )
             opener: OpenParticipant = load(engine, engine.open_participant)
-            opened[database] = opener(url, entropy=entropy)
+            opened[database.name] = opener(url, entropy=entropy)
     return opened
 
 
-def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, ExternalTopic | Queue]:
+def open_topics(app: Declarations, *, entropy: Entropy) -> dict[str, ExternalTopic | Queue]:
     """Return the topics that belong to other programs. They connect when they are first used."""
-    opened: dict[object, ExternalTopic | Queue] = {}
+    opened: dict[str, ExternalTopic | Queue] = {}
     for topic in app.declared(Topic).values():
         if topic.at:
             engine = find_engine(topic.at)
@@ -174,8 +174,7 @@ def open_topics(app: Declarations, *, entropy: Entropy) -> dict[object, External
                 raise Unsupported(f"{topic!r}: topics of others on {engine.name} cannot be read")
             topic.format.adapt(engine)
             opener: OpenTopic = load(engine, engine.open_topic)
-            found = opener(topic.at, entropy=entropy)
-            opened[Queue if isinstance(found, Queue) else ExternalTopic, topic] = found
+            opened[topic.name] = opener(topic.at, entropy=entropy)
     return opened
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from ..calls.services import ServiceDeclarations
 from ..kernel import NodeConfig
+from ..kernel.sessions.session import Sessions
 from ..kernel.settings.config import resolve
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
@@ -112,7 +113,7 @@ class MountedNode:
             await send(message)
 
         try:
-            if (sessions := CURRENT.get().bindings.get("sessions")) is not None:
+            if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
                 from ..gateway.sessions import resume_session
 
                 session, send = resume_session(sessions, scope, send)
@@ -131,7 +132,7 @@ class MountedNode:
     def _surrounding(self) -> Node | None:
         """Return the node of the `Cluster` that the running code is within, if it is."""
         call = CURRENT.get(None)
-        return None if call is None else call.bindings.get(self._app)
+        return None if call is None else call.bindings.get((Node, self._app))
 
     async def _start(self) -> Gateway:
         async with self._starting:

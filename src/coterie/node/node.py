@@ -17,6 +17,7 @@ from ..calls.services import (
     ServiceSpec,
 )
 from ..errors import CoterieError, Outcome, Unavailable
+from ..events.publishing import Publisher
 from ..events.reading import Tail
 from ..events.topic import Subscription, Topic
 from ..gateway.admin.facts import NodeFacts
@@ -94,10 +95,10 @@ class Node:
             name=self.config.name,
             node=True,
             observers=self._observers,
+            fail=self._fail,
         )
         runtime = self.runtime = await self._stack.enter_async_context(opening)
         self._started = True
-        runtime.fail = self._fail
         try:
             self.metrics = NodeMetrics(runtime, lambda: not self.ready())
             self._stack.push_async_callback(self.metrics.close)
@@ -260,8 +261,7 @@ class Node:
         return self.app.declared(Subscription)
 
     def tail(self, topic: Topic[Any]) -> Tail[Any]:
-        tail: Tail[Any] = self.runtime.bindings[topic].tail
-        return tail
+        return self.runtime.bindings[Publisher, topic].tail
 
     @property
     def errors(self) -> ErrorRegistry:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import msgspec
 
+from ..errors import CoterieError
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..ports import Clock, Entropy
 from .blocks import blocks_of_process
@@ -35,6 +36,7 @@ async def open_runtime(
     node: bool,
     observers: Iterable[Observer] = (),
     timeout_s: float | None = None,
+    fail: Callable[[CoterieError], None] = lambda _error: None,
 ) -> AsyncGenerator[Runtime, None]:
     """Make the handles of `app` work, and close at the end what was opened.
 
@@ -45,17 +47,24 @@ async def open_runtime(
         ports = await _open_ports(app, config, ports, stack, node=node)
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node))
         check_guarantees(app, ports.store, blocks)
-        runtime = Runtime(
-            app, config, ports, blocks, name=name, node=node, observers=observers, timeout_s=timeout_s
-        )
         databases = open_databases(app, node=node, entropy=ports.entropy)
         for participant in databases.values():
             stack.push_async_callback(participant.close)
-        runtime.bindings.update(databases)
-        topics = open_topics(app, entropy=ports.entropy)
-        for log in topics.values():
-            stack.push_async_callback(log.close)
-        runtime.bindings.update(topics)
+        external = open_topics(app, entropy=ports.entropy)
+        for topic in external.values():
+            stack.push_async_callback(topic.close)
+        ports = msgspec.structs.replace(ports, databases=databases, external=external)
+        runtime = Runtime(
+            app,
+            config,
+            ports,
+            blocks,
+            name=name,
+            node=node,
+            observers=observers,
+            timeout_s=timeout_s,
+            fail=fail,
+        )
         stack.push_async_callback(runtime.close)
         await runtime.open()
         yield runtime

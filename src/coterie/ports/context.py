@@ -1,19 +1,19 @@
 """Where a handle finds the node it runs on: the one ContextVar of Coterie.
 
-Module-level handles (`stock`, `payments`) are declarations without state. At each use they ask
-`current()` for the call they run in, and its `bindings` for what this node made of the declaration,
-so that several nodes live in one process in tests and in simulation.
+Module-level handles (`stock`, `payments`) are declarations without state. At each use they ask `bound` what
+the node of the running call has made of them. So several nodes can live in one process, in tests and in
+simulation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextvars import ContextVar, Token
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from ..errors import CoterieError, NotRunning, Outcome
+from .bindings import Bindings
 
 __all__ = [
     "CURRENT",
@@ -21,6 +21,7 @@ __all__ = [
     "Metadata",
     "Principal",
     "TraceIds",
+    "bound",
     "current",
     "enter",
     "leave",
@@ -29,6 +30,8 @@ __all__ = [
     "save_session",
     "trace_ids",
 ]
+
+T = TypeVar("T")
 
 
 class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -92,7 +95,7 @@ class Call(msgspec.Struct, eq=False):
     """
 
     node: str
-    bindings: Mapping[object, Any]
+    bindings: Bindings
     deadline: float | None = None
     metadata: Metadata | None = None
     key: str | None = None
@@ -119,7 +122,7 @@ class Call(msgspec.Struct, eq=False):
 CURRENT: ContextVar[Call] = ContextVar("coterie_call")
 
 
-_NOWHERE = Call("", {})
+_NOWHERE = Call("", Bindings())
 
 
 def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, Token[Call]]:
@@ -150,6 +153,11 @@ def current() -> Call:
             "this handle was used outside of a running node",
             hint="call it from a service, or inside `async with app.connect():`",
         ) from None
+
+
+def bound(kind: type[T], handle: object) -> T:
+    """Return the `kind` that the running node has made of `handle`. Raises `NotRunning` if there is none."""
+    return current().bindings[kind, handle]
 
 
 def save_session() -> str:

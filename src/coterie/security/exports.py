@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import msgspec
 
-from ..calls.services.contracts import VERSION, Export, Provider
+from ..calls.services.contracts import VERSION, Export, Gatekeeper, Provider, Route
 from ..calls.services.declarations import ServiceDeclarations
 from ..errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, RemoteError
 from ..kernel import Block, Channels, Runtime
@@ -50,9 +50,13 @@ class ExportBlock(Block):
         for client in cast("ServiceDeclarations", runtime.app).tuned:
             if client.provider is not None:
                 route = _Route(runtime, client.service.name, client.provider)
-                runtime.bindings[Provider, client] = route
+                runtime.bindings[Route, client] = route
                 self._routes.append(route)
-        runtime.bindings[Export] = lambda handlers: _Guard(runtime, credentials, handlers).handlers()
+        runtime.bindings[Gatekeeper] = self
+
+    def guarded(self, handlers: Handlers) -> Handlers:
+        """Return handlers that let other apps call only what is exported."""
+        return _Guard(self.runtime, self._credentials, handlers).handlers()
 
     async def open(self) -> None:
         if (credentials := self._credentials) is not None:

@@ -26,6 +26,7 @@ from ..kernel.tenancy import Budgets, Quota, Quotas
 from ..ports.background import Background
 from ..ports.repeats import Repeats
 from ..state.strong import StrongMap
+from ..state.strong.maps import MapBinding
 
 __all__ = ["TenantBlock"]
 
@@ -134,7 +135,7 @@ class TenantBlock(Block):
             began, written = self._time(), usage.written
             for declared in runtime.app.declared(StrongMap).values():
                 if declared.per_tenant:
-                    prefix = f"{runtime.bindings[declared].prefix}{quoted(tenant)}/"
+                    prefix = f"{runtime.bindings[MapBinding, declared].prefix}{quoted(tenant)}/"
                     async for page in pages(runtime.ports.store, prefix):
                         stored += sum(len(entry.key) + len(entry.value) for entry in page)
             if "replication" in runtime.app.features and not runtime.config.edge:

@@ -13,6 +13,7 @@ from ..kernel.tenancy import Budgets, tenant_of
 from ..ports.codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
 from ..ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
 from ..ports.context import current
+from ..ports.entropy import Entropy
 from ..ports.store import Entry
 from .strong.deadlines import deadline_of, without_deadline
 
@@ -78,7 +79,7 @@ class MapValues(Generic[V]):
         if self.encrypt is None:
             return written
         tenant, scope = self._owner(stored)
-        return self.encrypt.encrypt(written, scope, stored, current().bindings[self].entropy.secret, tenant)
+        return self.encrypt.encrypt(written, scope, stored, current().bindings[Entropy].secret, tenant)
 
     def opened(self, entry: Entry) -> bytes:
         """Undo `sealed`. Raises `CorruptData` if that is not possible."""

@@ -17,6 +17,7 @@ from ..node import Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine
 from ..ports import Clock, Durability, Engine, Store
+from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
 from ..ports.system import SystemClock, SystemEntropy
 
@@ -68,7 +69,7 @@ class Cluster:
         self._url = engine
         self._engine: Engine | None = None
         self._resources: AsyncExitStack = AsyncExitStack()
-        self._call: Call = Call("cluster", {})
+        self._call: Call = Call("cluster", Bindings())
         """Of the code within the `async with`, wherever it has got it from: it leads to a living node."""
 
     async def __aenter__(self) -> Self:
@@ -200,7 +201,8 @@ class Cluster:
         """Let the handles lead to the first node. What is dead answers nobody, in this process neither."""
         if self.nodes:
             first = self.nodes[0]
-            # What the app itself is bound to shows `app.asgi()` that it needs no node of its own.
-            self._call.node, self._call.bindings = first.name, {**first.call.bindings, self.app: first}
+            bindings = first.call.bindings.copy()
+            bindings[Node, self.app] = first  # So `app.asgi()` starts no node of its own.
+            self._call.node, self._call.bindings = first.name, bindings
             self._call.span = first.call.span
             self._call.session = self._call.session or first.call.session

@@ -6,7 +6,7 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 import msgspec
 
@@ -212,7 +212,7 @@ class _Trial(Cluster):
             await asyncio.sleep(0.002)
             if not self.nodes:
                 continue
-            runner: Runner = self.nodes[0].call.bindings[Runs]
+            runner = cast("Runner", self.nodes[0].call.bindings[Runs])
             try:
                 await runner.read(path)  # Nobody can send it a signal before it is there.
                 due = await find_runs(runner, Filter(statuses=(Status.DUE,)), limit=1)

@@ -94,10 +94,10 @@ class WatchedCluster(Cluster):
     async def __aenter__(self) -> WatchedCluster:
         await super().__aenter__()
         for database in (bank, vault):
-            participant: Any = self.nodes[0].runtime.bindings[database]
+            participant: Any = self.nodes[0].runtime.ports.databases[database.name]
             participant.end = self._moment.watch(participant.end)
             participant.begin = self._begin_watched(participant.begin)
-            witness: Any = self.nodes[1].runtime.bindings[database]
+            witness: Any = self.nodes[1].runtime.ports.databases[database.name]
             witness.end = self._note(witness.end)
         return self
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from detection_place import Place, eventually, open_place
 
+from coterie.calls.services import ServiceBinding
 from coterie.kernel import Runtime
 from coterie.kernel.detection import DetectionBlock
 from coterie.kernel.membership import MemberDirectory, MembershipBlock
@@ -55,7 +56,7 @@ async def test_a_caller_learns_from_the_nodes_whom_to_call_last(tcp: bool) -> No
         assert {await place.where.here() for _ in range(60)} == {"a", "b", "c"}
         dead = await place.kill("b")
         await eventually(lambda: suspected(connection.runtime) == {dead.id})
-        router = connection.runtime.bindings[place.app.services["Where"]].plans["here"].router
+        router = connection.runtime.bindings[ServiceBinding, place.app.services["Where"]].plans["here"].router
         now = asyncio.get_running_loop().time()
         router.update(connection.runtime.bindings[MemberDirectory].endpoints("Where"), now)
         alive = {node.wire_address for node in place.nodes.values()}

@@ -21,6 +21,7 @@ from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.tcp import TcpWire
 from coterie.kernel import Channels
 from coterie.kernel.membership import Endpoint
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call, Metadata
 from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Handlers, Listener, Wire
@@ -66,7 +67,7 @@ class Place:
         self.kind = kind
         self.errors = ErrorRegistry()
         self.directory = Directory()
-        self.bindings: dict[object, Any] = {}
+        self.bindings = Bindings()
         self.listeners: dict[str, Listener] = {}
         self.dispatchers: dict[str, Dispatcher] = {}
         self.wires: list[Wire] = []
@@ -112,7 +113,7 @@ class Place:
 
     def client(self, cls: type[S], dispatcher: Dispatcher | None = None) -> S:
         spec = self.spec(cls)
-        self.bindings[spec] = ServiceBinding(
+        self.bindings[ServiceBinding, spec] = ServiceBinding(
             spec,
             Plans(spec, lambda _: Policy(), timeout_s=self._timeout_s),
             dispatcher=dispatcher,

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from service_place import PLACES, Place, open_place
 
+from coterie import App
 from coterie.errors import (
     Conflict,
     DeadlineExceeded,
@@ -323,11 +324,10 @@ async def test_a_malformed_body_harms_no_later_call(far: Place, body: bytes) -> 
 
 
 async def test_an_undeclared_client_says_so(place: Place) -> None:
-    client = place.client(Faulty)
-    place.bindings.clear()
-    with pytest.raises(NotRunning, match="'Faulty' is not known to the app that runs here"):
+    client = App("other").client(Faulty)
+    with pytest.raises(NotRunning, match="'Faulty'> is not declared by the app that runs here"):
         await client.fail("bug")
-    with pytest.raises(NotRunning, match="'Faulty' is not known"):
+    with pytest.raises(NotRunning, match="'Faulty'> is not declared"):
         await anext(aiter(client.items("bug", 1)))
 
 

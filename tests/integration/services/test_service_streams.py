@@ -11,6 +11,7 @@ import pytest
 from service_place import PLACES, Place, eventually, open_place
 
 from coterie.calls.resilience import Breaker, BreakerState, idempotency_key
+from coterie.calls.services import ServiceBinding
 from coterie.errors import DeadlineExceeded, InvalidArgument, Outcome, Unavailable
 from coterie.ports.context import current
 
@@ -185,7 +186,7 @@ async def test_a_large_item_arrives_and_one_above_the_limit_does_not(far: Place)
 
 def half_open(place: Place) -> Breaker:
     """Return the breaker of the only endpoint, which has failed some time ago and may be tried again."""
-    binding = place.bindings[place.spec(Source)]
+    binding = place.bindings[ServiceBinding, place.spec(Source)]
     router = binding.plans["count"].router
     router.update(place.directory.serving["Source"], 0.0)
     breaker: Breaker = router.only.breaker

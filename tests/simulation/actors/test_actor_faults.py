@@ -10,6 +10,7 @@ from test_actor_messages import outcomes
 from virtual import Fault
 
 from coterie import Actor, App, CoterieError, Outcome, Unavailable, deadline, step
+from coterie.calls.services import ServiceBinding
 from coterie.kernel.partitions.groups import Ownership
 from coterie.work.actors.activation import Activation
 from coterie.work.actors.client import ActorRemote
@@ -67,7 +68,9 @@ async def a_lost_answer_is_looked_up() -> None:
 @virtual
 async def a_delayed_first_attempt_has_no_effect() -> None:
     async with Pads() as c:
-        c.nodes[0].runtime.bindings[c.app.services["Pad"]].send.__self__._new_id = lambda: "the same"
+        c.nodes[0].runtime.bindings[ServiceBinding, c.app.services["Pad"]].send.__self__._new_id = lambda: (
+            "the same"
+        )
         assert [await c.pad("a").add("x") for _ in range(2)] == [["x"], ["x"]]
 
 

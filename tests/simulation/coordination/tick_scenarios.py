@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coterie.engines.memory.store import MemoryStore
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -56,7 +57,7 @@ class Site:
         )
 
         async def live() -> None:
-            CURRENT.set(Call(name, {Coordination: here}))
+            CURRENT.set(Call(name, Bindings({Coordination: here})))
             await JobRunner(self.job, here, longest_sleep_s=DAY_S).run()
 
         self.nodes[name] = (asyncio.create_task(live()), here)

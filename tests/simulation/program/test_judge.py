@@ -12,6 +12,7 @@ from coterie import App, Transaction
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
 from coterie.kernel import Operations
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Check, Commit, Entry, Fence, Put
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -180,10 +181,12 @@ def app_on(lab: Lab) -> tuple[App, Any, Transactional[[], None], Call]:
     operations = Operations(recorders("node-1", lab.book, Holders(lambda prefix: Batch(0, (), True))))
     entropy = SystemEntropy()
     bindings = {
-        stock: MapBinding(store=lab.store, prefix=PREFIX, entropy=entropy, operations=operations),
-        Transactional: TransactionBinding(store=lab.store, entropy=entropy, operations=operations),
+        (MapBinding, stock): MapBinding(
+            store=lab.store, prefix=PREFIX, entropy=entropy, operations=operations
+        ),
+        TransactionBinding: TransactionBinding(store=lab.store, entropy=entropy, operations=operations),
     }
-    call = Call("node-1", bindings)
+    call = Call("node-1", Bindings(bindings))
     CURRENT.set(call)
     interleaved.append(lambda: stock.put("b", 7))
     return app, stock, move, call

@@ -90,7 +90,7 @@ async def test_quorums_overlap_when_two_sides_disagree_about_the_owners(site: Si
     await asyncio.sleep(3)
     key, other = (next(key for key in KEYS if holders(site, key) == pair) for pair in ("bc", "ab"))
     site.world.partition("c")
-    access = site.nodes["a"].runtime.bindings[likes]
+    access = site.nodes["a"].runtime.bindings[Access, likes]
     voter = access._source("c")
     await site.on("a", give_up_on(site.block("a"), "c"))
     assert access._source("c") is voter  # A read that is under way must not count it twice.

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from coterie.errors import Outcome, Unavailable
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Store
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -91,7 +92,7 @@ class Place:
         )
         self.nodes.append(binding)
         numbers = MapBinding(store=self.store, prefix="app/map/numbers/", entropy=SystemEntropy())
-        return Call(name, {Coordination: binding, self.numbers: numbers})
+        return Call(name, Bindings({Coordination: binding, (MapBinding, self.numbers): numbers}))
 
     async def close(self) -> None:
         for node in self.nodes:

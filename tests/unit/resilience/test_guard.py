@@ -25,6 +25,7 @@ from coterie.calls.resilience import (
     remaining_s,
 )
 from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 
 QUICK = Retry(base_s=0.001, longest_s=0.002)
@@ -187,11 +188,11 @@ async def test_what_is_called_sees_how_long_it_has(policy: Policy) -> None:
 
 
 async def test_a_deadline_keeps_the_call_it_is_in() -> None:
-    token = CURRENT.set(Call("node", {"a": 1}, None))
+    token = CURRENT.set(Call("node", bindings := Bindings(), None))
     try:
         with deadline(1):
             assert CURRENT.get().node == "node"
-            assert CURRENT.get().bindings == {"a": 1}
+            assert CURRENT.get().bindings is bindings
     finally:
         CURRENT.reset(token)
 

@@ -14,7 +14,7 @@ from coterie.kernel import Block, Runtime
 from coterie.kernel.telemetry import Family, gauge
 from coterie.node import Node, NodeConfig, NodeStatus, Ports, connect
 from coterie.ports.background import Background
-from coterie.ports.context import current
+from coterie.ports.context import bound
 from coterie.ports.system import SystemClock, SystemEntropy
 
 
@@ -26,7 +26,7 @@ class Tally:
 
     def add(self, word: str) -> None:
         """Count a word on the node whose code calls this."""
-        current().bindings[self].put_nowait(word)
+        bound(asyncio.Queue, self).put_nowait(word)
 
 
 class TallyBlock(Block):
@@ -42,7 +42,7 @@ class TallyBlock(Block):
 
     async def open(self) -> None:
         for tally in self.runtime.app.declared(Tally).values():
-            self.runtime.bindings[tally] = self._words
+            self.runtime.bindings[asyncio.Queue, tally] = self._words
 
     async def run(self) -> None:
         self._background.run("counting words", self._count)

@@ -11,6 +11,7 @@ import pytest
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import DeadlineExceeded, LeaseLost, Outcome
 from coterie.kernel import Attempts, Retention, StoreLease, follow, read_all
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -70,7 +71,7 @@ async def test_attempts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_there_is_no_attempt_beyond_the_deadline_of_the_call() -> None:
-    token = CURRENT.set(Call("node", {}, asyncio.get_running_loop().time() - 1))
+    token = CURRENT.set(Call("node", Bindings(), asyncio.get_running_loop().time() - 1))
     attempts = Attempts(SystemEntropy())
     assert await anext(attempts) == 0
     with pytest.raises(DeadlineExceeded) as caught:

@@ -10,6 +10,7 @@ import pytest
 
 from coterie.calls.services import Dispatcher, ErrorRegistry, describe
 from coterie.errors import DeadlineExceeded, Outcome
+from coterie.ports.bindings import Bindings
 
 
 class Slow:
@@ -33,7 +34,7 @@ SLOW = describe(Slow)
 
 @pytest.fixture
 async def dispatcher() -> Dispatcher:
-    return Dispatcher("node", {"Slow": SLOW}, {"Slow": Slow()}, bindings={}, errors=ErrorRegistry())
+    return Dispatcher("node", {"Slow": SLOW}, {"Slow": Slow()}, bindings=Bindings(), errors=ErrorRegistry())
 
 
 async def call(dispatcher: Dispatcher, name: str, timeout_s: float) -> None:

@@ -16,6 +16,7 @@ from coterie.calls.services.registry import ErrorRegistry
 from coterie.calls.services.replies import MAX_ENDINGS, Replies
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import CoterieError, LeaseLost, Outcome, Unavailable
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit, Entry, Put
 from coterie.ports.system import SystemClock, SystemEntropy
@@ -83,7 +84,7 @@ class Place:
 
 @pytest.fixture
 async def place() -> AsyncIterator[Place]:
-    token = CURRENT.set(Call("node", {}))
+    token = CURRENT.set(Call("node", Bindings()))
     found = Place()
     yield found
     for ledger in found.ledgers:

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from coterie.engines.memory.store import MemoryStore
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.strong import MapBinding, StrongMap, Transactional, TransactionBinding
+from coterie.state.strong import MapBinding, StrongMap, TransactionBinding
 
 
 @pytest.fixture
@@ -24,17 +25,19 @@ class Home:
     """Binds maps to a store, as a node does."""
 
     def __init__(self, store: Any) -> None:
-        self.bindings: dict[object, Any] = {}
+        self.bindings = Bindings()
+        self._maps: set[StrongMap[Any]] = set()
         self.use(store)
 
     def use(self, store: Any) -> None:
         self.store = store
-        self.bindings[Transactional] = TransactionBinding(store=store, entropy=SystemEntropy())
-        for declared in [key for key in self.bindings if isinstance(key, StrongMap)]:
+        self.bindings[TransactionBinding] = TransactionBinding(store=store, entropy=SystemEntropy())
+        for declared in self._maps:
             self.add(declared)
 
     def add(self, declared: StrongMap[Any]) -> StrongMap[Any]:
-        self.bindings[declared] = MapBinding(
+        self._maps.add(declared)
+        self.bindings[MapBinding, declared] = MapBinding(
             store=self.store, prefix=f"app/map/{declared.name}/", entropy=SystemEntropy()
         )
         return declared

@@ -17,6 +17,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.kernel.settings.config import resolve
 from coterie.kernel.telemetry.log_output import LogFormatter, LogHandler
 from coterie.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call, Metadata, Principal
 from coterie.ports.repeats import Repeats
 
@@ -49,7 +50,7 @@ class Sink(io.StringIO):
 def test_a_line_has_the_context_of_its_call_and_its_extra_fields() -> None:
     sink = Sink()
     metadata = Metadata(f"00-{'a' * 32}-{'b' * 16}-00", principal=Principal("user", "ada"), request_id="r1")
-    token = CURRENT.set(Call("shop-1", {}, None, metadata))
+    token = CURRENT.set(Call("shop-1", Bindings(), None, metadata))
     sink.log.info("sold %s", "tea", extra={"pieces": 3, "principal": "forged"})
     CURRENT.reset(token)
     (line,) = sink.lines()

@@ -15,6 +15,7 @@ from coterie.gateway.admin.traces import waterfall
 from coterie.kernel import NodeConfig
 from coterie.kernel.telemetry.spans import Search, SpanBuffer, SpanData
 from coterie.kernel.telemetry.tracing import Tracer, describe
+from coterie.ports.bindings import Bindings
 from coterie.ports.context import Call, Metadata
 from coterie.state.coordination.lock_machine import Request
 from coterie.work.workflows.records import Head, Status
@@ -83,7 +84,7 @@ def test_a_request_without_end_and_a_storm_of_errors_are_cut_off_and_counted() -
     assert child
     assert sum(child.child("read", "client", {}) is not None for _ in range(1099)) == 999
     for _ in range(50):
-        tracer.keep_unsampled("Shop/buy", Call("", {}), 0.0, "Bug")
+        tracer.keep_unsampled("Shop/buy", Call("", Bindings()), 0.0, "Bug")
     assert dropped(tracer) == {"trace_too_large": 100, "rate_limited": 30}
 
 

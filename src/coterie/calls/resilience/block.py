@@ -29,7 +29,7 @@ class LimitBlock(Block):
     async def open(self) -> None:
         runtime = self.runtime
         for name, limit in runtime.app.declared(RateLimit).items():
-            runtime.bindings[limit] = RateBinding(
+            runtime.bindings[RateBinding, limit] = RateBinding(
                 limit,
                 store=runtime.ports.store,
                 prefix=f"{runtime.app.name}/rate/{name}/",

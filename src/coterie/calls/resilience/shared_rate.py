@@ -21,7 +21,6 @@ from ...errors import (
     InvalidArgument,
     InvalidConfiguration,
     LeaseLost,
-    NotRunning,
     Outcome,
     RateLimited,
     Unavailable,
@@ -29,7 +28,7 @@ from ...errors import (
 from ...kernel import Attempts, Operations, PolicyEvent, PolicyEventKind, StoreLease
 from ...ports.clock import Clock
 from ...ports.codec import record_decoder
-from ...ports.context import current
+from ...ports.context import bound
 from ...ports.entropy import Entropy
 from ...ports.store import Check, Commit, Put, Store, version_of
 from .rate import Rate, grant
@@ -82,13 +81,7 @@ class RateLimit:
         Raises `RateLimited` if there are too few; `retry_after_s` says when to come back. Raises
         `Unavailable` if the Store does not answer and the limit is `closed`.
         """
-        try:
-            bound: RateBinding = current().bindings[self]
-        except KeyError:
-            raise NotRunning(
-                f"the rate limit {self.name!r} is not declared by the app that runs here",
-                hint="declare it with app.rate_limit(...) before the node starts, and use the same app",
-            ) from None
+        binding = bound(RateBinding, self)
         if not 1 <= units <= self.rate.burst:
             raise InvalidArgument(
                 f"{self.name}: at once one can have 1 to {self.rate.burst} units, not {units}",
@@ -98,7 +91,7 @@ class RateLimit:
             raise InvalidArgument(
                 f"{self.name}: a key is text of at most {_MAX_KEY} characters, not {key!r:.60}"
             )
-        await bound.acquire(key, units)
+        await binding.acquire(key, units)
 
 
 class RateBinding:

@@ -4,7 +4,7 @@ spec = describe(Shop)                                  # what the class declares
 dispatcher = Dispatcher(...)                           # answers calls on a node that hosts it
 await wire.listen(address, dispatcher.handlers())
 shop = make_client(spec)                               # typed as Shop; works wherever `current()` does
-bindings[spec] = ServiceBinding(...)                   # how this node reaches the service
+bindings[ServiceBinding, spec] = ServiceBinding(...)   # how this node reaches the service
 await shop.buy(order)                                  # in process if it is hosted here, else by the wire
 """
 

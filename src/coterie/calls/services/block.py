@@ -11,6 +11,7 @@ from typing import Any, cast
 import msgspec
 
 from ...kernel import Block, Kind, NodeConfig, Observer, PolicyEvent, PolicyEventKind, Runtime
+from ...kernel.detection import DetectionBlock
 from ...kernel.membership import MemberDirectory, MembershipBlock
 from ...kernel.settings.addresses import advertised
 from ...kernel.telemetry import Counter, Family, Key, Reading
@@ -21,7 +22,7 @@ from ..resilience import Balancer, Limiter, Local
 from .admission import Admissions
 from .binding import ServiceBinding
 from .client import ClientSpec
-from .contracts import Export, Provider
+from .contracts import Gatekeeper, Route
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher
 from .observed import ObservedBinding, ObservedDispatcher
@@ -81,12 +82,15 @@ class ServiceBlock(Block):
         self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
-        runtime.pending = lambda: self.pending
         runtime.control.answer("breakers", self._tripped)
 
     def _tripped(self) -> list[tuple[str, str, str]]:
-        bindings = (each for each in self.runtime.bindings.values() if isinstance(each, ServiceBinding))
-        return [each for binding in bindings for each in binding.tripped()]
+        clients = (self.runtime.bindings[ServiceBinding, each] for each in self._clients())
+        return [each for binding in clients for each in binding.tripped()]
+
+    def _clients(self) -> list[ServiceSpec | ClientSpec]:
+        app = self.app
+        return list(dict.fromkeys((*app.services.values(), *app.clients.values(), *app.tuned)))
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
@@ -99,10 +103,9 @@ class ServiceBlock(Block):
         specs = {**app.clients, **app.services}
         self._policies.check(specs)
         self._admissions.check(specs)
-        for spec in (*app.services.values(), *app.clients.values()):
-            self.runtime.bindings[spec] = self._binding(ClientSpec(service=spec))
-        for client in app.tuned:
-            self.runtime.bindings[client] = self._binding(client)
+        for each in self._clients():
+            client = each if isinstance(each, ClientSpec) else ClientSpec(service=each)
+            self.runtime.bindings[ServiceBinding, each] = self._binding(client)
 
     def _binding(self, client: ClientSpec) -> ServiceBinding:
         runtime, spec = self.runtime, client.service
@@ -124,11 +127,8 @@ class ServiceBlock(Block):
             "errors": self.app.errors,
             "entropy": runtime.ports.entropy,
         }
-        # A route leads to another app, or from an edge node to the centre.
         route = (
-            runtime.bindings[Provider, client]
-            if client.provider
-            else runtime.bindings.get((Provider, spec.name))
+            runtime.bindings[Route, client] if client.provider else runtime.bindings.get((Route, spec.name))
         )
         if route is not None:
             options["directory"] = options["channels"] = route
@@ -160,9 +160,11 @@ class ServiceBlock(Block):
         for binding in self._bindings:
             if binding.spec.name in instances:
                 binding.host(self.dispatcher)
-        handlers = msgspec.structs.replace(self.dispatcher.handlers(), datagram=runtime.datagram)
-        if (guard := runtime.bindings.get(Export)) is not None:
-            handlers = guard(handlers)
+        handlers = msgspec.structs.replace(
+            self.dispatcher.handlers(), datagram=runtime.block(DetectionBlock).datagram
+        )
+        if (guard := runtime.bindings.get(Gatekeeper)) is not None:
+            handlers = guard.guarded(handlers)
         self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
         runtime.address = advertised(self._listener.address, runtime.config.advertise)
         runtime.services = tuple(sorted(services))

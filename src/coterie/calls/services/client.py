@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ...errors import InvalidArgument, InvalidConfiguration, NotRunning
-from ...ports.context import CURRENT, Call, current
+from ...errors import InvalidArgument, InvalidConfiguration
+from ...ports.context import Call, current
 from ..resilience import Balancer, Policy
 from .binding import ServiceBinding
 from .contracts import Provider
@@ -24,7 +24,6 @@ __all__ = ["ClientSpec", "make_client", "quorum"]
 
 S = TypeVar("S")
 _HOOK = "__coterie_quorum__"
-_get_current = CURRENT.get
 
 
 class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -38,6 +37,9 @@ class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The name of the parameter whose value is the key of a call, for the balancer."""
     provider: Provider | None = None
     """The other app that exports the service, if it is not this app's."""
+
+    def __repr__(self) -> str:
+        return f"<client of {self.service.name!r}>"
 
     def __post_init__(self) -> None:
         methods = self.service.methods.values()
@@ -98,7 +100,7 @@ def quorum(client: S, agreeing: int, *, of: int) -> S:
 def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum) -> Any:
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         wanted.check(method)
-        binding, here = _binding(spec, bound)
+        binding, here = _binding(bound)
         ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
         return traced_call(ask, method, here, local=False) if _is_traced(method, here) else ask(here)
 
@@ -108,15 +110,8 @@ def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
 def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     name = span_name(method)
 
-    # Every call runs this. So it is not `async def`, and does the work of `_binding` and `_is_traced` itself.
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        try:
-            here = _get_current()
-            binding: ServiceBinding = here.bindings[bound]
-        except LookupError:
-            current()  # Raises an error outside of a node.
-            raise _undeclared(spec) from None
-        here.acted = True
+        binding, here = _binding(bound)
         if (span := here.span) is not None and (span.trace_id or span.tracer.samples(name)):
             return traced_call(
                 functools.partial(binding.call, method, args, kwargs), method, here, local=binding.local
@@ -128,7 +123,7 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
 
 def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
-        binding, here = _binding(spec, bound)
+        binding, here = _binding(bound)
         if _is_traced(method, here):
             inner = calling(method, here, local=binding.local)
             items = traced_items(binding.stream(method, args, kwargs, inner), lambda: inner.span)
@@ -146,22 +141,12 @@ def _is_traced(method: MethodSpec, here: Call) -> bool:
     return here.span is not None and bool(here.span.trace_id or here.span.tracer.samples(span_name(method)))
 
 
-def _binding(spec: ServiceSpec, bound: object) -> tuple[ServiceBinding, Call]:
+def _binding(bound: object) -> tuple[ServiceBinding, Call]:
     """Return the binding of a client on the running node, and the running call, which has an effect now."""
     here = current()
-    try:
-        binding: ServiceBinding = here.bindings[bound]
-    except KeyError:
-        raise _undeclared(spec) from None
+    binding = here.bindings[ServiceBinding, bound]
     here.acted = True
     return binding, here
-
-
-def _undeclared(spec: ServiceSpec) -> NotRunning:
-    return NotRunning(
-        f"the service {spec.name!r} is not known to the app that runs here",
-        hint="get the client from the same app with app.client(...) before the node starts",
-    )
 
 
 def _with_signature(function: Any, spec: ServiceSpec, method: MethodSpec) -> Any:

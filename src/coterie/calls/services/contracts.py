@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from typing import Protocol
 
 import msgspec
 
 from ...errors import InvalidConfiguration
 from ...kernel.declarations import checked_name
+from ...kernel.membership import Endpoint
+from ...ports.wire import Handlers
 
-__all__ = ["VERSION", "Export", "Provider"]
+__all__ = ["VERSION", "Export", "Gatekeeper", "Provider", "Route"]
 
 VERSION = r"[0-9]{1,6}\.[0-9]{1,6}"
 
@@ -42,6 +45,22 @@ class Provider(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         checked_name("the app that exports a service", self.app)
         _parse(self.version)
+
+
+class Route(Protocol):
+    """Leads a client to another app, or from an edge node to the centre, and not to this app's members."""
+
+    def endpoints(self, service: str) -> Sequence[Endpoint]:
+        """Return where `service` is answered."""
+        ...
+
+
+class Gatekeeper(Protocol):
+    """Decides what callers from other apps may do on this node."""
+
+    def guarded(self, handlers: Handlers) -> Handlers:
+        """Return handlers that pass on to `handlers` only what is allowed."""
+        ...
 
 
 def _parse(version: object) -> tuple[int, int]:

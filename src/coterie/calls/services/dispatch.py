@@ -22,8 +22,10 @@ from ...errors import (
     most_similar,
 )
 from ...kernel import Control, Execution, Operations, PolicyEvent, PolicyEventKind
+from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry import LATENCY_BUCKETS_S, Family
 from ...kernel.telemetry.logs import logged_as
+from ...ports.bindings import Bindings
 from ...ports.clock import Clock
 from ...ports.codec import UNREADABLE, Buffer
 from ...ports.context import CURRENT, Call, Metadata
@@ -100,7 +102,7 @@ class Dispatcher:
         specs: Mapping[str, ServiceSpec],
         instances: Mapping[str, object],
         *,
-        bindings: Mapping[object, Any],
+        bindings: Bindings,
         errors: ErrorRegistry,
         clock: Clock | None = None,
         replies: Replies | None = None,
@@ -114,7 +116,7 @@ class Dispatcher:
         self._replies = replies
         self._operations = operations or Operations()
         self._spans = ServerSpans(self._operations.tracer, errors)
-        self._sessions = "sessions" in bindings
+        self._sessions = bindings.get(Sessions) is not None
         self._slow_s, self._inspects_all = self._spans.slow_s, self._spans.always or self._sessions
         self._control = control or Control()
         self._loop_time = asyncio.get_running_loop().time

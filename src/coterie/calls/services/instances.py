@@ -6,7 +6,6 @@ from collections.abc import AsyncGenerator, Sequence
 
 import msgspec
 
-from ...errors import NotRunning
 from ...kernel.membership import MemberDirectory
 from ...ports.context import current
 
@@ -55,8 +54,4 @@ class Instances:
 
 
 def _directory() -> MemberDirectory:
-    try:
-        found: MemberDirectory = current().bindings[MemberDirectory]
-    except KeyError:
-        raise NotRunning("no node runs here that knows the members") from None
-    return found
+    return current().bindings[MemberDirectory]

@@ -64,7 +64,7 @@ class ObservedDispatcher(Dispatcher):
 
     def _quota(self, here: Call) -> AbstractAsyncContextManager[None] | None:
         """Return what counts a call against its tenant's quota, before it can take a place in any queue."""
-        budgets: Budgets | None = self._bindings.get(Budgets)
+        budgets = self._bindings.get(Budgets)
         if budgets is None or (who := here.principal) is None or not who.tenant:
             return None
         return budgets.admit(who.tenant)

@@ -294,6 +294,9 @@ class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     admission: Admission | None = None
     """The limit of the service itself, if it has one."""
 
+    def __repr__(self) -> str:
+        return f"<service {self.name!r}>"
+
 
 def describe(
     cls: type[Any],

@@ -7,7 +7,7 @@ import math
 import msgspec
 
 from ...kernel import Runtime
-from ...state.strong import MapBinding, StrongMap, Transactional
+from ...state.strong import MapBinding, StrongMap, TransactionBinding
 from .operators import Cell
 
 __all__ = ["CONTROL", "Control", "Position", "Tables", "read_timer", "timer", "versioned"]
@@ -57,8 +57,8 @@ class Tables:
     def bind(self, runtime: Runtime) -> None:
         """Make the maps usable on a node."""
         for table in vars(self).values():
-            runtime.bindings[table] = MapBinding(
-                store=runtime.bindings[Transactional].store,
+            runtime.bindings[MapBinding, table] = MapBinding(
+                store=runtime.bindings[TransactionBinding].store,
                 prefix=f"{runtime.app.name}/map/{table.name}/",
                 entropy=runtime.ports.entropy,
                 operations=runtime.operations,

@@ -13,11 +13,12 @@ from ...errors import CoterieError
 from ...events import Subscription, Topic
 from ...events.dead_letters import DeadLetters
 from ...events.facts import facts_of
-from ...kernel import GlobalTransactions, Runtime
+from ...kernel import Runtime
 from ...kernel.detection.health import RECENT_S, Health
 from ...kernel.membership import Member
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
+from ...state.strong.two_phase import Coordinator
 from ...work.schedules.inspection import job_states
 from ...work.schedules.schedule import Job
 from ...work.workflows import Runs, Status
@@ -102,7 +103,7 @@ async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
 
 
 async def _coordination(runtime: Runtime, facts: Facts) -> None:
-    here: Coordination = runtime.bindings[Coordination]
+    here = runtime.bindings[Coordination]
     facts.locks = await scan_queues(here.store, here.app)
     facts.jobs = await job_states(here, runtime.app.declared(Job).values())
 
@@ -113,7 +114,7 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
 
 
 async def _transactions(runtime: Runtime, facts: Facts) -> None:
-    if (coordinator := runtime.bindings.get(GlobalTransactions)) is not None:
+    if (coordinator := runtime.bindings.get(Coordinator)) is not None:
         facts.transactions = await coordinator.records()
 
 

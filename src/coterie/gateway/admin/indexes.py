@@ -57,14 +57,14 @@ async def _duplicates(catalog: Catalog, path: str) -> list[str]:
 
 async def duplicates(runtime: Runtime) -> dict[str, list[str]]:
     """Return, for each unique index that has duplicates, the keys of the first two entries with one term."""
-    catalog: Catalog = runtime.bindings[Catalog]
+    catalog = runtime.bindings[Catalog]
     return {path: keys for path in catalog.indexes if (keys := await _duplicates(catalog, path))}
 
 
 @query("map indexes")
 async def indexes(runtime: Runtime) -> list[IndexSummary]:
     """Return the indexes of all strong maps."""
-    catalog: Catalog = runtime.bindings[Catalog]
+    catalog = runtime.bindings[Catalog]
     stored = await _existing(catalog)
     declared, found = _declared(catalog), list[IndexSummary]()
     for path in sorted(declared | stored.keys()):
@@ -89,7 +89,7 @@ async def indexes(runtime: Runtime) -> list[IndexSummary]:
 async def reindex(runtime: Runtime, name: str, index: str) -> None:
     """Run the backfill of an index again, and wait up to an hour for it."""
     found = find("index", index.partition(".")[0], find_map(runtime, name).indexes)
-    catalog: Catalog = runtime.bindings[Catalog]
+    catalog = runtime.bindings[Catalog]
     await catalog.store.commit(Commit((Put(catalog.prefix + found.path, b""),)))
     await found.wait_ready(_REINDEX_S)
 
@@ -102,7 +102,7 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
 )
 async def drop_index(runtime: Runtime, path: str) -> None:
     """Delete the records of an obsolete index, named as `map/id`. Run it again if it was interrupted."""
-    catalog: Catalog = runtime.bindings[Catalog]
+    catalog = runtime.bindings[Catalog]
     store, (name, _, index) = catalog.store, path.partition("/")
     if path in _declared(catalog):
         raise InvalidArgument(

@@ -116,8 +116,7 @@ def runs_of(runtime: Runtime) -> Runs:
         raise NotFound(
             f"the app {runtime.app.name!r} declares no workflows", hint="@app.workflow declares one"
         )
-    runs: Runs = runtime.bindings[Runs]
-    return runs
+    return runtime.bindings[Runs]
 
 
 @query("workflows list")

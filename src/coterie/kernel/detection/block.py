@@ -69,10 +69,14 @@ class DetectionBlock(Block):
             on_change=lambda: membership.directory.suspect(detector.suspected),
             config=DetectionConfig.every(runtime.config.gossip_s),
         )
-        runtime.on_datagram = detector.datagram
         membership.followers.append(self._sync)
         self._sync()
         detector.start()
+
+    def datagram(self, body: bytes, peer: str) -> None:
+        """Take the gossip of another node."""
+        if self.detector is not None:
+            self.detector.datagram(body, peer)
 
     def _sync(self, _event: Event | None = None) -> None:
         if self.detector is not None:

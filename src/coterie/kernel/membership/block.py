@@ -44,7 +44,7 @@ class MembershipBlock(Block):
             lease_s=runtime.lease_s,
             on_event=self._on_event,
             name_key=f"{runtime.app.name}/name/{runtime.name}" if runtime.config.name else "",
-            on_replaced=lambda error: runtime.fail(error),  # noqa: PLW0108 - the node sets it later
+            on_replaced=runtime.fail,
         )
         self._reachability = Reachability(runtime, self.membership)
         self._background = Background(runtime.ports.entropy.random)

@@ -10,7 +10,7 @@ import msgspec
 
 from ...ports.context import Call, Metadata
 from ...ports.wire import Channel, Failure
-from .session import Dependency, Session
+from .session import Dependency, Session, Sessions
 
 __all__ = ["SessionChannel", "answer", "answer_stream", "unwrap"]
 
@@ -79,7 +79,7 @@ class SessionChannel:
 
 def _join(here: Call) -> Session | None:
     """Let a call from the wire continue its caller's session. Return it if the caller wants it back."""
-    session = here.session = Session(here.bindings.get("sessions"))
+    session = here.session = Session(here.bindings.get(Sessions))
     if (metadata := here.metadata) is None or metadata.causal is None:
         return None
     with suppress(msgspec.DecodeError):

@@ -12,24 +12,18 @@ import hmac
 import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Annotated, NamedTuple, Protocol
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ...errors import InvalidArgument
 from ...ports.context import current, enter, leave
 
-__all__ = ["MAX_TOKEN", "Dependency", "Session", "open_session"]
+__all__ = ["MAX_TOKEN", "Dependency", "Session", "Sessions", "open_session"]
 
 MAX_TOKEN = 3800
 """The most characters that a token may have. Browsers drop larger cookies."""
 _decode = msgspec.msgpack.Decoder(dict[int, Annotated[int, msgspec.Meta(ge=1)]]).decode
-
-
-class Signer(Protocol):
-    """Holds the key that signs tokens."""
-
-    key: bytes
 
 
 class Dependency(NamedTuple):
@@ -46,7 +40,7 @@ class Session:
 
     __slots__ = ("_signer", "dependencies", "stale", "wait_s")
 
-    def __init__(self, signer: Signer | None = None, wait_s: float = 1.0, *, stale: bool = False) -> None:
+    def __init__(self, signer: Sessions | None = None, wait_s: float = 1.0, *, stale: bool = False) -> None:
         self.wait_s: float = wait_s
         """How many seconds an operation waits for a replica that is behind."""
         self.stale: bool = stale
@@ -96,6 +90,22 @@ class Session:
         return _base64(hmac.digest(key, text.encode(), "sha256")[:12]) if key else ""
 
 
+class Sessions:
+    """Starts the sessions of one node, and holds the key that signs their tokens."""
+
+    def __init__(self, app: str) -> None:
+        self.app = app
+        self.key: bytes = b""
+        """Empty until the Store has answered. Tokens work without it, but count as unverified."""
+
+    def start(self, *saved: str) -> Session:
+        """Return a new session that depends on the `saved` contexts."""
+        session = Session(self)
+        for each in filter(None, set(saved)):
+            session.load(each)
+        return session
+
+
 def _base64(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
@@ -119,7 +129,7 @@ async def open_session(seen: str | None, wait_s: float, *, stale: bool) -> Async
     if type(wait_s) not in {int, float} or not 0 <= wait_s < math.inf:
         raise InvalidArgument(f"wait_s must be a finite number of seconds, 0 or more, not {wait_s!r}")
     here = current()
-    session = Session(here.bindings.get("sessions"), wait_s, stale=bool(stale))
+    session = Session(here.bindings.get(Sessions), wait_s, stale=bool(stale))
     if seen is not None:
         session.resume(seen)
     elif here.session is not None:

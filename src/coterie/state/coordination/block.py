@@ -15,7 +15,7 @@ from ...kernel.telemetry import Family, counter
 from ...ports.background import Background
 from .coordination import NEEDS, Coordination
 from .leaders import LeaderFunction
-from .settings import Settings
+from .settings import Settings, SettingsFeed
 
 __all__ = ["CoordinationBlock", "coordination_of"]
 
@@ -55,12 +55,14 @@ class CoordinationBlock(Block):
 
     def _versions(self) -> dict[str, int]:
         declared = self.runtime.app.declared(Settings)
-        return {name: self.runtime.bindings[each].newest.number for name, each in declared.items()}
+        return {
+            name: self.runtime.bindings[SettingsFeed, each].newest.number for name, each in declared.items()
+        }
 
     async def open(self) -> None:
         self.runtime.control.answer("configs", self._versions)
         for settings in self.runtime.app.declared(Settings).values():
-            feed = self.runtime.bindings[settings] = settings.feed(self.coordination)
+            feed = self.runtime.bindings[SettingsFeed, settings] = settings.feed(self.coordination)
             await self._feeds.start(f"the configuration {settings.name!r}", feed.follow)
 
     async def run(self) -> None:

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
-from ...errors import InvalidArgument, NotRunning
+from ...errors import InvalidArgument
 from ...kernel import Operations, Requirement, Retention
 from ...kernel.execution import Payloads
 from ...ports.clock import Clock
@@ -148,10 +148,7 @@ def bound() -> Coordination:
 
     Raises `Unsupported` if the engine's reads may be stale, or its commits torn.
     """
-    try:
-        found: Coordination = current().bindings[Coordination]
-    except KeyError:
-        raise NotRunning("no node runs here that could coordinate with others") from None
+    found = current().bindings[Coordination]
     NEEDS.check(found.store.guarantees)
     return found
 

@@ -15,7 +15,6 @@ from ...errors import (
     InvalidArgument,
     InvalidConfiguration,
     NotFound,
-    NotRunning,
 )
 from ...kernel import Attempts, follow
 from ...kernel.names import quoted
@@ -287,14 +286,7 @@ class Settings(Generic[M]):
         return value
 
     def _feed(self) -> SettingsFeed[M]:
-        try:
-            feed: SettingsFeed[M] = current().bindings[self]
-        except KeyError:
-            raise NotRunning(
-                f"the configuration {self.name!r} is not declared by the app that runs here",
-                hint="declare it with app.config(...) before the node starts, and use the same app",
-            ) from None
-        return feed
+        return current().bindings[SettingsFeed, self]
 
     def _key(self, here: Coordination) -> str:
         return f"{here.app}/config/{quoted(self.name)}/newest"

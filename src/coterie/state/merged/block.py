@@ -89,9 +89,9 @@ class ReplicationBlock(Block):
         self._causal = CausalAccess(self)
 
     async def open(self) -> None:
-        self.runtime.bindings.update(dict.fromkeys(self.maps.values(), Access(self)))
-        causal = [each for each in self.maps.values() if each.consistency == "causal"]
-        self.runtime.bindings.update(dict.fromkeys(causal, self._causal))
+        eventual = Access(self)
+        for each in self.maps.values():
+            self.runtime.bindings[Access, each] = self._causal if each.consistency == "causal" else eventual
         if not self.runtime.node or not self.maps:
             return
         storage = self.storage = await open_storage(self.runtime, families_of(self.maps.values()))
@@ -113,7 +113,7 @@ class ReplicationBlock(Block):
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
         # The first reads must see what was imported.
         await Orphans(self.runtime, storage, self.roster).adopt()
-        if causal:
+        if any(each.consistency == "causal" for each in self.maps.values()):
             self._causal.host(Frontier(self, self.sync))
             await self.registry.update()
 

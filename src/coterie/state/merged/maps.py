@@ -12,7 +12,6 @@ from ...errors import (
     InvalidArgument,
     InvalidConfiguration,
     NotHereYet,
-    NotRunning,
     Outcome,
     TooLarge,
     Unavailable,
@@ -21,15 +20,15 @@ from ...errors import (
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.codec import EncryptionKeys
-from ...ports.context import current
+from ...ports.context import bound, current
 from ..crdt import Delta, Dot, Entries, Kind, Mergeable, delete, is_absent, kind_of
 from ..strong.maps import Item, MapChange
 from ..strong.transactions import in_transaction
+from .access import Access
 from .once import Once
 from .roster import IN_CAUSAL_LOG, PARTITIONS, logs_of
 
 if TYPE_CHECKING:
-    from .access import Access
     from .log import Mutator
 
 __all__ = ["MergedMap"]
@@ -133,7 +132,7 @@ class MergedMap(Generic[M]):
         call, changed = current(), False
         if in_transaction():
             self.locate()
-        writer: Access | Once = call.bindings.get(Once, access) if once and call.execution else access
+        writer = (call.bindings.get(Once) if once and call.execution else None) or access
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
@@ -202,13 +201,7 @@ class MergedMap(Generic[M]):
 
     def _bound(self) -> tuple[Access, str]:
         """Return the running node's binding, and what the stored keys of the running code start with."""
-        try:
-            access: Access = current().bindings[self]
-        except KeyError:
-            raise NotRunning(
-                f"the map {self.name!r} is not declared by the app that runs here",
-                hint="declare it with app.map(...) before the node starts, and use the same app",
-            ) from None
+        access = bound(Access, self)
         return access, f"{self.name}/{tenant_prefix(self) if self.per_tenant else ''}"
 
     def _locate(self, key: str, action: Literal["read", "write"], quorum: int) -> tuple[Access, str]:

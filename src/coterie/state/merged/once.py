@@ -19,10 +19,10 @@ from ...ports.context import current, load_session, save_session
 from ...ports.store import Commit
 from ..crdt import Delta, Dot, Entries
 from ..strong.fencing import commit_fenced
+from .access import Access
 from .receipts import new_receipt, time_of, with_receipt
 
 if TYPE_CHECKING:
-    from .access import Access
     from .block import ReplicationBlock
     from .local import State
     from .log import Mutator
@@ -47,7 +47,7 @@ class Once:
     async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
         """Like `Access.write`. If an earlier attempt has made the change, return the current state."""
         call = current()
-        access: Access = call.bindings[mapping]
+        access = call.bindings[Access, mapping]
         execution: Execution = call.execution
         # The name of a step is not encrypted.
         begun = await execution.step(f"update {mapping.name if mapping.encrypt else key}")

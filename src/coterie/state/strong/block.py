@@ -18,7 +18,7 @@ from .catalog import Catalog
 from .maps import MapBinding, StrongMap
 from .observed import ObservedStore
 from .scanning import Scanning
-from .transactions import Transactional, TransactionBinding
+from .transactions import TransactionBinding
 from .two_phase import Coordinator, Database
 
 __all__ = ["StateBlock"]
@@ -54,9 +54,8 @@ class StateBlock(Block):
 
     async def open(self) -> None:
         runtime = self.runtime
-        databases = runtime.app.declared(Database).items()
-        found = {name: runtime.bindings[each] for name, each in databases if each in runtime.bindings}
-        self._coordinator = runtime.bindings[GlobalTransactions] = Coordinator(runtime, found)
+        self._coordinator = Coordinator(runtime, runtime.ports.databases)
+        runtime.bindings[GlobalTransactions] = runtime.bindings[Coordinator] = self._coordinator
         operations, entropy = runtime.operations, runtime.ports.entropy
         prefix = f"{runtime.app.name}/map/"
         self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
@@ -64,7 +63,7 @@ class StateBlock(Block):
         if operations.tracer or operations.observed("read") or operations.observed("commit"):
             store = ObservedStore(store, prefix, operations)
         for name, declared in runtime.app.declared(StrongMap).items():
-            runtime.bindings[declared] = MapBinding(
+            runtime.bindings[MapBinding, declared] = MapBinding(
                 store=store,
                 prefix=f"{prefix}{name}/",
                 entropy=entropy,
@@ -72,7 +71,7 @@ class StateBlock(Block):
                 indexed=bool(declared.indexes),
                 expiring=self._catalog.expiries,
             )
-        runtime.bindings[Transactional] = TransactionBinding(
+        runtime.bindings[TransactionBinding] = TransactionBinding(
             store=store, entropy=entropy, operations=operations, coordinator=self._coordinator
         )
 
@@ -83,7 +82,7 @@ class StateBlock(Block):
             self._coordinator.run()
 
     def queues(self) -> Iterable[Usage]:
-        return queues_of(*map(self.runtime.bindings.get, self.runtime.app.declared(Database).values()))
+        return queues_of(*self.runtime.ports.databases.values())
 
     def collect(self) -> Iterable[Family]:
         if self._catalog is not None and self._catalog.counts:

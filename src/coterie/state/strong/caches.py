@@ -18,6 +18,7 @@ from ...ports.context import current
 from ...ports.store import Batch, Entry, version_of
 from .catalog import Catalog
 from .deadlines import deadline_of
+from .maps import MapBinding
 
 if TYPE_CHECKING:
     from .maps import StrongMap
@@ -130,7 +131,9 @@ class _Watch:
 
     def __init__(self, catalog: Catalog, mapping: StrongMap[Any]) -> None:
         self.caches: list[_Contents] = []
-        following = partial(follow, catalog.store, catalog.runtime.bindings[mapping].prefix, self._apply)
+        following = partial(
+            follow, catalog.store, catalog.runtime.bindings[MapBinding, mapping].prefix, self._apply
+        )
         catalog.spawn(f"refreshing the cache of the map {mapping.name!r}", following)
 
     def _apply(self, batch: Batch) -> None:

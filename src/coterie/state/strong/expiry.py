@@ -27,6 +27,7 @@ from ...ports.store import Commit, Entry, Put
 from .deadlines import deadline_of, with_deadline
 from .fencing import unapplied
 from .maintenance import concurrently, in_batches, maintain, read_many
+from .maps import MapBinding
 from .terms import pointer, target
 from .transactions import Transaction, Write
 
@@ -112,7 +113,7 @@ class Expiry:
         self._catalog = catalog
         self._mapping = mapping
         self._store = catalog.store
-        self._entries: str = catalog.runtime.bindings[mapping].prefix
+        self._entries: str = catalog.runtime.bindings[MapBinding, mapping].prefix
         self._timers = f"{catalog.derived(mapping.name)}expiry/"
         self._clock = catalog.part(ClusterClock)
         self._polls_left = 0

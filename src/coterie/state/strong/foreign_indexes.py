@@ -23,6 +23,7 @@ from .fencing import unapplied
 from .index_records import IndexKeys
 from .layout import INDEX, UNIQUE, Tags
 from .maintenance import read_checked
+from .maps import MapBinding
 from .transactions import Transaction
 
 if TYPE_CHECKING:
@@ -75,7 +76,9 @@ class ForeignIndexes:
             if (path + UNIQUE if enforcers else path) not in runtime.indexes:
                 name, _, id_ = path.partition("/")
                 keys = IndexKeys(catalog, catalog.maps[name], id_)
-                found.append(_Foreign(path, runtime.bindings[catalog.maps[name]].prefix, keys, enforcers))
+                found.append(
+                    _Foreign(path, runtime.bindings[MapBinding, catalog.maps[name]].prefix, keys, enforcers)
+                )
         if seen == catalog.membership.members:
             self._tags, self._indexes = tags, found
         return found
@@ -131,7 +134,9 @@ class ForeignIndexes:
         index, txn = self._catalog.indexes[path], Transaction(self._catalog.store)
         txn._puts.update((put.key, put.value) for put in writes.puts)
         keys = [*txn._puts, *writes.deletes]
-        if not all(key.startswith(self._catalog.runtime.bindings[index.mapping].prefix) for key in keys):
+        if not all(
+            key.startswith(self._catalog.runtime.bindings[MapBinding, index.mapping].prefix) for key in keys
+        ):
             raise InvalidArgument(f"{index!r} does not cover these keys")
         await read_checked(txn, keys)
         try:

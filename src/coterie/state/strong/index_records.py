@@ -31,6 +31,7 @@ from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
 from .fencing import unapplied
 from .layout import INDEX
 from .maintenance import concurrently, in_batches, read_checked, read_many
+from .maps import MapBinding
 from .terms import pointer, shortened, target
 from .transactions import Transaction
 
@@ -80,7 +81,7 @@ class IndexKeys:
 
     def __init__(self, catalog: Catalog, mapping: StrongMap[Any], id_: str) -> None:
         self._mapping = mapping
-        self._entries: str = catalog.runtime.bindings[mapping].prefix
+        self._entries: str = catalog.runtime.bindings[MapBinding, mapping].prefix
         self._prefix = f"{catalog.derived(mapping.name)}{id_}/"
 
     def _scope(self, stored: str) -> str:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
-from ...errors import AlreadyExists, Conflict, CoterieError, Fenced, InvalidArgument, NotRunning
+from ...errors import AlreadyExists, Conflict, CoterieError, Fenced, InvalidArgument
 from ...kernel import Attempts, Operations, current_step
 from ...kernel.tenancy import tenant_prefix
 from ...ports.codec import UNENCODABLE, type_name
 from ...ports.codec.encryption import EncryptionKeys
-from ...ports.context import CURRENT, current, note_failure
+from ...ports.context import CURRENT, bound, current, note_failure
 from ...ports.entropy import Entropy
 from ...ports.guarantees import Consistency, Durability
 from ...ports.store import ABSENT, Batch, Change, Check, Commit, Entry, Put, Store, version_of
@@ -372,8 +372,7 @@ class StrongMap(MapValues[V]):
         return MapCache(self, max_staleness_s, max_entries, max_bytes, watch=watch)
 
     def _catalog(self) -> Catalog:
-        catalog: Catalog = current().bindings[Catalog]
-        return catalog
+        return current().bindings[Catalog]
 
     def _map_changes(self, change: Change, key: str) -> Iterator[MapChange[V]]:
         """Yield a change of the Store as one of the map, unless its value cannot be read."""
@@ -384,14 +383,7 @@ class StrongMap(MapValues[V]):
                 yield MapChange(key, value, entry.version)
 
     def _binding(self) -> MapBinding:
-        try:
-            binding: MapBinding = CURRENT.get().bindings[self]
-        except LookupError:
-            current()  # Raises if no node runs here.
-            raise NotRunning(
-                f"the map {self.name!r} is not declared by the app that runs here",
-                hint="declare it with app.map(...) before the node starts, and use the same app",
-            ) from None
+        binding = bound(MapBinding, self)
         if self.per_tenant:
             return msgspec.structs.replace(binding, prefix=binding.prefix + tenant_prefix(self))
         return binding

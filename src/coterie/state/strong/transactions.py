@@ -25,7 +25,7 @@ from typing import (
 
 import msgspec
 
-from ...errors import Conflict, InvalidArgument, NotRunning
+from ...errors import Conflict, InvalidArgument
 from ...kernel import (
     Attempts,
     GlobalTransactions,
@@ -399,10 +399,7 @@ class Transactional(SelfRecording, Generic[P, R]):
         return f"<transactional {self._name}>"
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        try:
-            bound: TransactionBinding = current().bindings[Transactional]
-        except KeyError:
-            raise NotRunning("no node runs here that can commit a transaction") from None
+        bound = current().bindings[TransactionBinding]
         step = await current_step(f"transaction {self._name}")
         if step is not None and step.result is not None:
             if step.global_id:

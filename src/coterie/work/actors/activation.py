@@ -27,6 +27,7 @@ from ...errors import (
     outcome_of,
 )
 from ...kernel.partitions.groups import Replaced
+from ...kernel.sessions.session import Sessions
 from ...ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ...ports.store import ABSENT, Entry, version_of
 from ...ports.wire import Failure
@@ -397,7 +398,7 @@ class Activation:
         tenant, _ = self.host.spec.split(self.path)
         metadata = Metadata(principal=who or Principal("node", "", tenant)) if who or tenant else None
         root = self.host.runtime.call
-        session = root.session and root.bindings["sessions"].start(seen)
+        session = root.session and root.bindings[Sessions].start(seen)
         return replace(root, deadline=deadline, metadata=metadata, acted=False, session=session)
 
     async def run_own(

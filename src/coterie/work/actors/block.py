@@ -87,7 +87,7 @@ class ActorBlock(Block):
             self._background.run(f"the placement of {spec}", watch)
             tuned = (each for each in self.services.app.tuned if each.service is spec.service)
             for client in (spec.service, *tuned):
-                runtime.bindings[client].delegate(ActorRemote(self, spec, placement).send)
+                runtime.bindings[ServiceBinding, client].delegate(ActorRemote(self, spec, placement).send)
             if runtime.node:
                 self.hosts[spec.name] = Host(self, spec, placement)
 
@@ -104,7 +104,9 @@ class ActorBlock(Block):
             units[unit] = Unit(unit, PARTITIONS, partial(Partition, host), _HANDOVER_S)
             for name, method in spec.service.methods.items():
                 receive = host.receiver(spec.method(name))
-                dispatcher.delegate(method, receive, partial(_forward, runtime.bindings[spec.service]))
+                dispatcher.delegate(
+                    method, receive, partial(_forward, runtime.bindings[ServiceBinding, spec.service])
+                )
         runtime.subscriptions += tuple(units)
         self._groups = Groups(runtime, group_keys(runtime.app.name), units, runtime.bindings[Catalog].store)
 

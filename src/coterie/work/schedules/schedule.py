@@ -18,6 +18,7 @@ import msgspec
 from ...errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
 from ...kernel import Attempts, Execution, Journal, Startable, follow
 from ...kernel.names import quoted
+from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import Span, entered
 from ...ports.background import Background, cancel_and_wait, wait_at_most
@@ -318,7 +319,7 @@ class JobRunner:
                 execution = self._execution(tick)
                 span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
                 CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
-                if (sessions := CURRENT.get().bindings.get("sessions")) is not None:
+                if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
                     CURRENT.get().session = sessions.start()
                 with (
                     entered(span),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, NoReturn
+from typing import Any
 
+from ...kernel.telemetry.logs import ErrorGroups
+from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
 from .steps import Awaited, Body, Coro
 
@@ -32,17 +33,14 @@ class Returned:
         self.value: Any = value
 
 
-class _NoHandles(Mapping[object, Any]):
+class _NoHandles(Bindings):
     """What handles find in the body of a workflow: a read there could give another answer the next time."""
 
-    def __getitem__(self, key: object) -> NoReturn:
-        raise Stuck(f"the body used {key!r} directly, which cannot be replayed: do it in a step")
-
-    def __iter__(self) -> Iterator[object]:
-        return iter(())
-
-    def __len__(self) -> int:
-        return 0
+    def get(self, key: Key[object]) -> None:
+        if key is ErrorGroups:  # A body may log.
+            return
+        used = key[1] if isinstance(key, tuple) else key
+        raise Stuck(f"the body used {used!r} directly, which cannot be replayed: do it in a step")
 
 
 class PlayedBody:

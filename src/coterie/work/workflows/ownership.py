@@ -62,8 +62,8 @@ class OwnedRun:
         self._storing_answers = asyncio.Lock()
         self._wrote(head, version)
         self.journal: Journal = self._open_journal(new=not adopted)
-        sessions = runs.runtime.bindings.get("sessions")
-        self.session: Session | None = sessions and sessions.start(head.seen)
+        sessions = runs.runtime.sessions
+        self.session: Session | None = sessions.start(head.seen) if sessions else None
         """The causal session that all its steps share."""
 
     @property

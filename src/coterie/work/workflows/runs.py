@@ -408,7 +408,7 @@ class Runs:
                     f"the run {path} has yet to take {len(pending)} signals",
                     hint=f"send {name!r} again later",
                 )
-            if (sessions := self.runtime.bindings.get("sessions")) is not None:
+            if (sessions := self.runtime.sessions) is not None:
                 seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
                 pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
             put, unchanged = Put(place, encode([*pending, (name, sealed)])), Check(place, version_of(entry))

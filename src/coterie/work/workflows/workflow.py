@@ -308,7 +308,7 @@ class Workflow(WorkflowDefinition[P, R]):
 
     def runs(self) -> Runs:
         """Return the runs that the calling code can reach."""
-        runs: Runs | None = current().bindings.get(Runs)
+        runs = current().bindings.get(Runs)
         if runs is None or runs.workflows.get(self.name) is not self:
             raise NotRunning(
                 f"the workflow {self.name!r} is not declared by the app that runs here",

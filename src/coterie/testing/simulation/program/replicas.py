@@ -16,8 +16,7 @@ from ....events.checkpoints import EventExecution
 from ....events.events import SEEN, header
 from ....events.topic import Topic
 from ....kernel import Block, Kind, Observer, Operation
-from ....kernel.sessions.block import SessionBlock
-from ....kernel.sessions.session import Session
+from ....kernel.sessions.session import Session, Sessions
 from ....ports.context import CURRENT
 from ....ports.log import Record
 from ....state.crdt import Delta, Dot, Entries, render
@@ -76,8 +75,8 @@ class ReplicaLedger(Observer):
     def _attach(self, block: ReplicationBlock) -> None:
         bindings = block.runtime.bindings
         for mapping in block.maps.values():
-            bindings[mapping] = _RecordedAccess(bindings[mapping], block, self)
-        if (sessions := bindings.get("sessions")) is not None:
+            bindings[Access, mapping] = _RecordedAccess(bindings[Access, mapping], block, self)
+        if (sessions := bindings.get(Sessions)) is not None:
             vars(sessions)["start"] = partial(self._start_session, sessions)
             for topic in block.runtime.app.declared(Topic).values():
                 vars(topic)["outgoing"] = partial(self._outgoing, topic)
@@ -112,8 +111,8 @@ class ReplicaLedger(Observer):
         self._published[_identity(record)] = past.common(self._published.get(_identity(record), past))
         return record
 
-    def _start_session(self, sessions: SessionBlock, *saved: str) -> Session:
-        session, call = SessionBlock.start(sessions, *saved), CURRENT.get(None)
+    def _start_session(self, sessions: Sessions, *saved: str) -> Session:
+        session, call = Sessions.start(sessions, *saved), CURRENT.get(None)
         if call is not None and call.session is None and isinstance(call.execution, EventExecution):
             for event in call.execution.events:
                 past = self._published.get(_identity(event.record), Past())

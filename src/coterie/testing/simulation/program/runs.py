@@ -35,7 +35,7 @@ async def settle_runs(app: App, found: Counter[str]) -> Failed | None:
     Faults may have parked some: those are resumed once, as a person would do. To see whether a run that still
     sleeps or waits could continue later, its body is played from its records.
     """
-    runs: Runs = current().bindings[Runs]
+    runs = current().bindings[Runs]
     loop = asyncio.get_running_loop()
     end_s = loop.time() + SETTLE_S
     await _answer(partial(_resume, runs), end_s)

@@ -1,0 +1,54 @@
+"""`Bindings`: what one node has made of the declarations of its app, found by type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TypeAlias, TypeVar, cast
+
+from ..errors import NotRunning
+
+__all__ = ["Bindings", "Key"]
+
+T = TypeVar("T")
+
+Key: TypeAlias = type[T] | tuple[type[T], object]
+"""`Catalog` finds the node's one `Catalog`. `(MapBinding, stock)` finds the `MapBinding` of a declaration."""
+
+
+class Bindings:
+    """Blocks put in what handles, and other blocks, look up. A key names the type of what it finds."""
+
+    __slots__ = ("_entries", "_refusals")
+
+    def __init__(self, entries: Mapping[object, object] | None = None) -> None:
+        self._entries = dict(entries or {})
+        self._refusals: dict[object, Callable[[], Exception]] = {}
+
+    def __setitem__(self, key: Key[T], value: T) -> None:
+        self._entries[key] = value
+
+    def __getitem__(self, key: Key[T]) -> T:
+        """Return the entry. Raises `NotRunning` if there is none, or what `refuse` was given."""
+        if (found := self.get(key)) is not None:
+            return found
+        if isinstance(key, tuple):
+            raise NotRunning(
+                f"{key[1]!r} is not declared by the app that runs here",
+                hint="declare it before the node starts, and use the same app",
+            )
+        raise NotRunning(f"no node runs here that has a {key.__name__}")
+
+    def get(self, key: Key[T]) -> T | None:
+        """Return the entry, or None. Raises what `refuse` was given."""
+        found = self._entries.get(key)
+        if found is None and (error := self._refusals.get(key[1] if isinstance(key, tuple) else key)):
+            raise error()
+        return cast("T | None", found)
+
+    def copy(self) -> Bindings:
+        """Return bindings with the same entries."""
+        return Bindings(self._entries)
+
+    def refuse(self, subject: object, error: Callable[[], Exception]) -> None:
+        """Raise `error()` at each look-up of a type or a declaration that this node cannot offer."""
+        self._refusals[subject] = error
