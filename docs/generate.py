@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TypeGuard
 
 from coterie import errors
-from coterie.engines import all_engines, load
+from coterie.engines import all_engines, configurations
 from coterie.engines.tcp import TcpWire
 from coterie.kernel.settings.config import OPTIONS, NodeConfig
 from coterie.ports import LogGuarantees, StoreGuarantees, WireGuarantees
@@ -65,7 +65,7 @@ async def wires() -> dict[str, WireGuarantees]:
     await tcp.close()
     found = {"TCP, Unix socket": tcp.guarantees}
     for engine in all_engines():
-        for guarantees in load(engine, engine.guarantees).values():
+        for guarantees in configurations(engine).values():
             found |= {f"`{engine.name}:`": each for each in guarantees if isinstance(each, WireGuarantees)}
     return found
 
@@ -75,7 +75,7 @@ def guarantee_tables() -> str:
     rows: list[tuple[str, StoreGuarantees | LogGuarantees]] = [
         (f"`{engine.name}:` {configuration}".rstrip(), each)
         for engine in all_engines()
-        for configuration, guarantees in load(engine, engine.guarantees).items()
+        for configuration, guarantees in configurations(engine).items()
         for each in guarantees
     ]
     return "\n".join(

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
-from coterie.engines import load
+from coterie.engines import configurations
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.tcp import TcpWire
 from coterie.node.engines import open_engine
@@ -192,9 +192,7 @@ def each_server(factory: Callable[[Callable[[Path], str]], T], port: type) -> di
         server: factory(lambda _directory, server=server: server_url(server))
         for server, (engine, _driver) in SERVERS.items()
         if any(
-            isinstance(each, port)
-            for guarantees in load(engine, engine.guarantees).values()
-            for each in guarantees
+            isinstance(each, port) for guarantees in configurations(engine).values() for each in guarantees
         )
     }
 
@@ -249,7 +247,6 @@ NOT_PROMISED: Mapping[str, frozenset[str]] = {
             "a_close_keeps_what_it_acknowledged",
         }
     ),
-    "rabbitmq-log": frozenset({"trimming_lets_go_of_the_oldest", "offsets_are_never_used_again"}),
     "memory-wire": frozenset({"malformed_bytes_harm_only_their_connection"}),
 }
 """Which checks an engine's guarantees leave out: written down, so that no engine gets out of more."""

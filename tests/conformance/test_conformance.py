@@ -28,7 +28,6 @@ from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 OTHERS = {
     "postgres-pooled": "postgres",
     "valkey": "redis",
-    "rabbitmq": "rabbitmq",
 }
 """Engines that are tried in a second way or start slowly, which `make test` may leave out."""
 

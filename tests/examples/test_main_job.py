@@ -109,9 +109,7 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow("examples", "src/coterie/engines/{engine}")
-@pytest.mark.parametrize(
-    "engine", ["etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "postgres+rabbitmq", "redis"]
-)
+@pytest.mark.parametrize("engine", ["etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"])
 def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:
     done = main_job("--engine", engine, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from ..errors import InvalidArgument
+from ..node.engines import find_storage
 from ..testing import lab
 from ..testing.lab.registry import SERVERS
 from .supervisor import Restarts
@@ -36,6 +37,7 @@ def find_clusters(options: Mapping[str, Any], members: int | None) -> dict[str, 
                 f"--{option} is a URL or the name of an engine to start, not {name!r}",
                 hint=f"there are {', '.join(lab.ENGINES)}",
             )
+        find_storage(SERVERS[name][0].name)
         driver = lab.driver_of(name)
         if driver.one_address and members == 3:
             raise InvalidArgument(

@@ -56,7 +56,7 @@ _CONNECT_S = 15.0
 """How long a command tries to read which nodes there are. An engine may elect a leader meanwhile."""
 
 _ON_EDGES = ("run", "status", "call", "config", "top", "trace", "errors", "log-level")
-_UNAUDITED = {"doctor", "errors", "list", "status", "tokens", "verify"}
+_UNAUDITED = {"doctor", "errors", "list", "status", "verify"}
 _AUDIT_DETAILS = "coterie.audit"
 _AUDITED_PARAMETERS = (
     "undo",

@@ -20,8 +20,10 @@ from ..ports.store import StoreGuarantees
 __all__ = [
     "DEFAULT_URL",
     "all_engines",
+    "configurations",
     "engines_that_outlive",
     "find_engine",
+    "find_storage",
     "keeps_events",
     "keeps_state",
     "load",
@@ -67,6 +69,18 @@ def find_engine(url: str) -> EngineDescriptor:
     )
 
 
+def find_storage(url: str) -> EngineDescriptor:
+    """Do as `find_engine`, but refuse an engine that can keep neither the state nor the events of an app."""
+    engine = find_engine(url)
+    if not engine.open:
+        others = ", ".join(each.name for each in all_engines() if each.servers and keeps_events(each))
+        raise InvalidConfiguration(
+            f"{engine.name} cannot keep the state or the events of an app",
+            hint=f"keep events in one of {others}; to use an existing queue, declare app.topic(..., at=URL)",
+        )
+    return engine
+
+
 def load(engine: EngineDescriptor, reference: str) -> Any:
     """Import what a reference of the engine's descriptor names.
 
@@ -81,6 +95,11 @@ def load(engine: EngineDescriptor, reference: str) -> Any:
         ) from error
 
 
+def configurations(engine: EngineDescriptor) -> Mapping[str, Guarantees]:
+    """Return what the engine guarantees in each of its configurations, the strongest first."""
+    return load(engine, engine.guarantees) if engine.guarantees else {}
+
+
 def keeps_state(engine: EngineDescriptor) -> bool:
     """Return whether the engine offers a store, and not only a log."""
     return _offers(engine, StoreGuarantees)
@@ -92,21 +111,20 @@ def keeps_events(engine: EngineDescriptor) -> bool:
 
 
 def _offers(engine: EngineDescriptor, kind: type) -> bool:
-    configurations: Mapping[str, Guarantees] = load(engine, engine.guarantees)
-    return any(isinstance(each, kind) for port in configurations.values() for each in port)
+    return any(isinstance(each, kind) for port in configurations(engine).values() for each in port)
 
 
 def engines_that_outlive(durability: Durability) -> list[str]:
     """Return the engines whose writes outlive that much, each with the configuration that it takes."""
     found = []
     for engine in all_engines():
-        configurations: Mapping[str, Guarantees] = load(engine, engine.guarantees)
+        offered = configurations(engine)
         enough = [
             words
-            for words, guarantees in configurations.items()
+            for words, guarantees in offered.items()
             if any(isinstance(each, StoreGuarantees) and each.durability >= durability for each in guarantees)
         ]
         if enough:
-            always = "" in enough or len(enough) == len(configurations)
+            always = "" in enough or len(enough) == len(offered)
             found.append(engine.name if always else f"{engine.name} {enough[-1]}")
     return found

@@ -6,7 +6,7 @@ import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -16,7 +16,7 @@ from ..kernel.telemetry import Meter
 from ..ports import Entropy, Log, Store
 from ..ports.context import CURRENT
 from ..ports.external import ExternalTopic
-from ..ports.log import Bounds, ExpiringLog, Record, validate_records
+from ..ports.log import Bounds, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..ports.usage import Usage
 from ..state.strong.fencing import commit_fenced, commit_step
@@ -98,12 +98,8 @@ class Publisher:
 
     async def create(self) -> None:
         """Create the topic in the Log, if it is not there."""
-        topic = self._topic
         try:
-            if self.log.guarantees.trims:
-                await self.log.create(self.name, topic.partitions)
-            else:
-                await cast("ExpiringLog", self.log).create(self.name, topic.partitions, topic.retention_s)
+            await self.log.create(self.name, self._topic.partitions)
         except Conflict as error:
             raise self._wrong_partitions(str(error)) from error
         self._created = True

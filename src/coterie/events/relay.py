@@ -71,7 +71,7 @@ class Relay:
         self._later = keys.later(topic.name, owner.partition)
         self._relay = keys.relay(topic.name, owner.partition)
         self._told = asyncio.Event()
-        trims = publisher.log is runtime.ports.log and publisher.log.guarantees.trims
+        trims = publisher.log is runtime.ports.log
         self._trim_at = -math.inf if trims else math.inf
         """By the monotonic clock."""
 

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..engines import engines_that_outlive, find_engine, load
+from ..engines import engines_that_outlive, find_engine, find_storage, load
 from ..engines.tcp import TcpWire, WireConfig
 from ..errors import InvalidConfiguration, Unsupported
 from ..events.topic import Topic
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Opened",
     "check_guarantees",
+    "find_storage",
     "open_credentials",
     "open_databases",
     "open_engine",
@@ -54,7 +55,7 @@ __all__ = [
 
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
     """Open the engine at `url`. Raises `InvalidConfiguration` when there is none for its scheme."""
-    engine = find_engine(url)
+    engine = find_storage(url)
     opener: OpenEngine = load(engine, engine.open)
     return await opener(url, clock=clock, entropy=entropy)
 

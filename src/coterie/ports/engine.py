@@ -116,8 +116,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """The engine's name, which is also a scheme of its URLs."""
     aliases: tuple[str, ...] = ()
     """Other schemes of its URLs, for instance for TLS."""
-    open: str
-    """Reference to the function that opens it: an `OpenEngine`."""
+    open: str = ""
+    """Reference to the function that opens it: an `OpenEngine`. Empty if it only has `open_topic`."""
     open_earlier: str = ""
     """Reference to a function like `open` that opens data of an earlier format, only to read it.
 
@@ -131,7 +131,7 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it takes the latest user and password of a `RotatingUrl` each time it logs in."""
     cloudevents_prefix: str = "ce-"
     """What the headers with the attributes of a CloudEvent begin with in those topics."""
-    guarantees: str
+    guarantees: str = ""
     """Reference to a mapping from configurations, in words such as "with three members", to `Guarantees`.
 
     The strongest comes first. The words are empty for the default configuration.

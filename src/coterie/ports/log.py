@@ -11,8 +11,6 @@ so that they work the same on every engine, and an offset can be committed toget
 * `read` returns records in the order of their offsets, and skips no record that was not trimmed.
 * A record never changes, and stays readable until it is trimmed.
 * After `trim` has returned, no client can read the trimmed records.
-
-A log whose guarantees say `trims=False` is an `ExpiringLog`: it deletes old records by itself.
 """
 
 from __future__ import annotations
@@ -28,7 +26,6 @@ from .store import validate_key
 
 __all__ = [
     "Bounds",
-    "ExpiringLog",
     "Log",
     "LogGuarantees",
     "Record",
@@ -85,8 +82,6 @@ class LogGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     """The limit for the value, key and headers of one record together."""
     max_append_records: int = 1000
     max_partitions: int = 1024
-    trims: bool = True
-    """Whether `trim` can delete records. If not, the log is an `ExpiringLog`."""
     notes: tuple[str, ...] = ()
 
 
@@ -143,17 +138,6 @@ class Log(Protocol):
 
     async def close(self) -> None:
         """Release all resources. Calls under way raise `Unavailable`. Idempotent."""
-        ...
-
-
-class ExpiringLog(Log, Protocol):
-    """A log that deletes records by their age. `trim` raises `Unsupported` if it would have to delete one."""
-
-    async def create(self, topic: str, partitions: int, retention_s: float | None = None) -> None:
-        """As `Log.create`. A new topic keeps records for at least `retention_s`, or forever with None.
-
-        Raises `Unsupported` if the topic exists and keeps them for less than `retention_s`.
-        """
         ...
 
 

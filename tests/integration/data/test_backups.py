@@ -182,23 +182,19 @@ async def send(letter: int) -> list[int]:
     return found
 
 
-@pytest.mark.parametrize("engine", ["kafka", "rabbitmq"])
-async def test_snapshots_of_brokers(engine: str, tmp_path: Path) -> None:
+async def test_snapshots_of_brokers(tmp_path: Path) -> None:
     """A copy of a frozen broker's files stands for a snapshot of its volume. Try COTERIE_BROKERS=3."""
 
     async def keep_sending() -> None:
         for letter in itertools.count(2):
             await send(letter)
 
-    async with lab.start(engine, members=int(os.environ.get("COTERIE_BROKERS", "1"))) as brokers:
+    async with lab.start("kafka", members=int(os.environ.get("COTERIE_BROKERS", "1"))) as brokers:
         async with delivering(tmp_path / "state.db", brokers):
             await send(0)
             with closing(sqlite3.connect(tmp_path / "state.db")) as state:
                 state.execute("VACUUM INTO ?", [str(tmp_path / "backup.db")])
             await send(1)  # Only the backup of the brokers has it.
-            for names in brokers.folder.glob("*/data/*/coordination/*/names.dets"):
-                while b"stream_coordinator" not in names.read_bytes():  # RabbitMQ saves a first stream late.
-                    await asyncio.sleep(0.05)
             sender = asyncio.create_task(keep_sending())
             for broker in brokers.members:
                 await brokers.pause(broker.index)

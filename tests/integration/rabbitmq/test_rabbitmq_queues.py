@@ -68,7 +68,7 @@ class Owner:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def owner(broker: lab.Cluster) -> AsyncIterator[Owner]:
-    program = Owner(await broker.driver.amqp_url())
+    program = Owner(broker.url)
     await program.connect()
     yield program
     await program.connection.close()

@@ -137,18 +137,14 @@ async def test_the_password_of_an_engine(engine: str) -> None:
             assert await counts.get("a") == 1
 
 
-def _change_in_files(engine: str, folder: Path) -> None:
+def _change_in_files(folder: Path) -> None:
     """Give a server the second password from its next start on."""
     [file] = (*folder.glob("*.conf"), *folder.glob("*.properties"))
-    text = file.read_text().replace('"first"', '"second"')
-    if engine == "rabbitmq":
-        (folder / "users.json").write_text('{"users": [{"name": "ann", "password": "second", "tags": ""}]}')
-        text += f"load_definitions = {folder}/users.json\n"
-    file.write_text(text)
+    file.write_text(file.read_text().replace('"first"', '"second"'))
 
 
-@pytest.mark.slow("src/coterie/engines/nats", "src/coterie/engines/kafka", "src/coterie/engines/rabbitmq")
-@pytest.mark.parametrize("engine", ["nats", "kafka", "rabbitmq"])
+@pytest.mark.slow("src/coterie/engines/nats", "src/coterie/engines/kafka")
+@pytest.mark.parametrize("engine", ["nats", "kafka"])
 async def test_the_password_of_a_broker(engine: str) -> None:
     async with lab.start(engine, user="ann", password="first") as server:
         config = from_file("log", "url", server.url)
@@ -160,7 +156,7 @@ async def test_the_password_of_a_broker(engine: str) -> None:
             await log.wait("before", 0, 0)
 
             await rotate(config, "url", server.url.replace("first", "second"))
-            _change_in_files(engine, server.members[0].data.parent)
+            _change_in_files(server.members[0].data.parent)
             await server.stop(0)
             await server.restart(0)
 

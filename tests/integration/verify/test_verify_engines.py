@@ -26,7 +26,6 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
         ("postgres", 1, ("kill", "pause"), set()),
         ("etcd", 3, ("kill", "pause", "partition"), {"log"}),
         ("nats", 3, ("pause", "partition"), set()),
-        ("rabbitmq", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
         ("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
     ],
 )

@@ -168,7 +168,6 @@ async def test_a_connection_ends_when_the_certificate_expires(wires: Wires, pki:
 async def test_a_denied_peer_loses_its_connection(wires: Wires, pki: Pki) -> None:
     server, client, channel = await pair(wires, pki)
     server.deny(frozenset({client.identity}))
-    server.notify()
     await eventually(lambda: not channel._connection.open)
     await refused(wires, channel, "revoked")
 

@@ -87,7 +87,7 @@ def test_the_command_line_lists_an_engine_that_another_package_adds(site: Path) 
 
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
 def test_what_a_descriptor_refers_to_is_there(engine: Any) -> None:
-    for reference in (engine.open, engine.guarantees, *engine.servers.values()):
+    for reference in (engine.open, engine.open_topic, engine.guarantees, *engine.servers.values()):
         assert not reference or load(engine, reference) is not None
 
 
@@ -102,10 +102,12 @@ from coterie.ports import Durability
 assert len(engines_that_outlive(Durability.PROCESS_CRASH)) == 5
 for engine in all_engines():
     try:
-        load(engine, engine.open)
+        load(engine, engine.open or engine.open_topic)
     except Exception as error:
         print(error)
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     hints = [line.partition("pip install ")[2].rstrip(")") for line in ran.stdout.splitlines()]
-    assert hints == [f"'coterie[{name}]'" for name in ("nats", "etcd", "postgres", "redis", "kafka")]
+    assert hints == [
+        f"'coterie[{name}]'" for name in ("nats", "etcd", "postgres", "redis", "kafka", "rabbitmq")
+    ]

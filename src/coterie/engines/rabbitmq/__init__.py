@@ -1,4 +1,4 @@
-"""The RabbitMQ engine: a Log on streams, and access to the queues of other programs."""
+"""RabbitMQ: the queues of other programs, as external topics. It keeps nothing of an app's own."""
 
 from __future__ import annotations
 
@@ -9,11 +9,8 @@ __all__ = ["ENGINE"]
 ENGINE = EngineDescriptor(
     name="rabbitmq",
     aliases=("rabbitmqs", "amqp", "amqps"),
-    open="coterie.engines.rabbitmq.engine:open_engine",
     open_topic="coterie.engines.rabbitmq.queue:open_topic",
     cloudevents_prefix="cloudEvents_",
-    rotates_login=True,
-    guarantees="coterie.engines.rabbitmq.guarantees:CONFIGURATIONS",
     requirement="coterie[rabbitmq]",
     servers={"rabbitmq": "coterie.testing.lab.rabbitmq:RabbitMQ"},
 )

@@ -277,4 +277,4 @@ class AmqpQueue:
 
 def open_topic(url: str, *, entropy: Entropy) -> AmqpQueue:
     """Return the queue at `amqp://user:password@host:5672/virtual-host/queue`, without connecting yet."""
-    return AmqpQueue(RabbitConfig.of_queue(url))
+    return AmqpQueue(RabbitConfig.from_url(url))

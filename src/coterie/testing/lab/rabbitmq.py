@@ -1,11 +1,9 @@
-"""RabbitMQ with its stream plugin. The members find each other without Erlang's port mapper, epmd."""
+"""RabbitMQ, for clients of AMQP 0-9-1. The members find each other without Erlang's port mapper, epmd."""
 
 from __future__ import annotations
 
-import re
 import secrets
 import shutil
-from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
@@ -36,8 +34,6 @@ It shadows the original module, because RabbitMQ calls that by name whatever `-e
 _SMALL_MACHINE = "+S 2:2 +SDcpu 1 +sbwt none +sbwtdcpu none +sbwtdio none +Q 65536"
 """Few threads and no busy waiting: the members share their processors with the tests."""
 _STARTED = b"Server startup complete"
-_ELECTED = re.compile(r"osiris_writer:init/1: name: (\S+) .* epoch: (\d+)")
-"""What a member logs when it becomes the leader of a stream."""
 
 
 def _find_above(programs: Sequence[Path], *patterns: str) -> Path:
@@ -55,7 +51,7 @@ def _application(program: Path) -> Path:
 
 
 class RabbitMQ(Driver):
-    """Settings are those of rabbitmq.conf. Each stream has its own leader, and the cluster has none.
+    """Settings are those of rabbitmq.conf. Each queue has its own leader, and the cluster has none.
 
     The driver starts Erlang itself, because Debian's scripts only work where the package is installed.
     TLS and passwords are for clients. Members authenticate each other with a random cookie.
@@ -68,7 +64,7 @@ class RabbitMQ(Driver):
         globs=("/usr/lib/rabbitmq/bin",),
         read_version=lambda program: _application(program).name.removeprefix("rabbit-"),
     )
-    scheme = "rabbitmq"
+    scheme = "amqp"
     timeout_s: ClassVar[float] = 300.0
 
     def _erlang(self, variables: dict[str, object], *arguments: str) -> list[str]:
@@ -107,7 +103,7 @@ class RabbitMQ(Driver):
 
     async def _prepare_cluster(self, first: Member) -> None:
         folder = self.site.folder
-        (folder / "enabled_plugins").write_text("[rabbitmq_stream].\n")
+        (folder / "enabled_plugins").write_text("[].\n")
         (folder / ".erlang.cookie").touch(mode=0o600)
         (folder / ".erlang.cookie").write_text(secrets.token_hex())
         (folder / "erl_epmd.erl").write_text(_PORT_MAPPER)
@@ -115,25 +111,18 @@ class RabbitMQ(Driver):
         await self.site.keeper.run(self._erlang({}, "-eval", build), log=first.log, within_s=self.timeout_s)
 
     def _listeners(self, member: Member) -> dict[str, object]:
-        network, made = self.site.network, self.site.certificates
-        kind, tls = ("tcp", "") if made is None else ("ssl", "tls_")
-        settings: dict[str, object] = {
-            f"listeners.{kind}.1": network.listening(member.name, "amqp"),
-            f"stream.listeners.{kind}.1": network.listening(member.name, "client"),
-            f"stream.advertised_{tls}host": member.address.host,
-            f"stream.advertised_{tls}port": member.address.port,
+        address, made = self.site.network.listening(member.name, "client"), self.site.certificates
+        if made is None:
+            return {"listeners.tcp.1": address}
+        return {
+            "listeners.tcp": "none",
+            "listeners.ssl.1": address,
+            "ssl_options.cacertfile": made.ca,
+            "ssl_options.certfile": made.certificate,
+            "ssl_options.keyfile": made.key,
+            "ssl_options.verify": "verify_peer",
+            "ssl_options.fail_if_no_peer_cert": "true",
         }
-        if made is not None:
-            settings |= {
-                "listeners.tcp": "none",
-                "stream.listeners.tcp": "none",
-                "ssl_options.cacertfile": made.ca,
-                "ssl_options.certfile": made.certificate,
-                "ssl_options.keyfile": made.key,
-                "ssl_options.verify": "verify_peer",
-                "ssl_options.fail_if_no_peer_cert": "true",
-            }
-        return settings
 
     def _boot_log(self, member: Member) -> Path:
         """Return the file with what a member has logged since its last start."""
@@ -173,26 +162,11 @@ class RabbitMQ(Driver):
             raise NotYet(f"{member.name} has not finished starting")
 
     async def find_leader(self, candidates: Sequence[Member], of: str | None = None) -> Member:
-        """Return the member that leads the most streams, or the most with `of` in their names."""
+        """Return the first of the candidates: any member serves all queues, whichever leads them."""
         if not candidates:
             raise NotYet("no member reaches a majority")
-        elections = sorted(
-            (int(epoch), stream, member.index)
-            for member in self.site.members
-            for stream, epoch in _ELECTED.findall(member.log.read_text(errors="replace"))
-            if (of or "").replace(".", "_") in stream
-        )
-        led = Counter({stream: index for _, stream, index in elections}.values())
-        leader = max(reversed(candidates), key=lambda member: led[member.index])
-        if not led[leader.index] and (led or of):
-            raise NotYet(f"no member leads {of or 'a stream'}")
-        return leader
+        return candidates[0]
 
     def url(self, members: Sequence[Member]) -> str:
         url = super().url(members)
-        return url.replace("rabbitmq:", "rabbitmqs:", 1) if self.site.options.tls else url
-
-    async def amqp_url(self) -> str:
-        """Return the URL of all members for clients of AMQP 0-9-1, without a path."""
-        hosts = [str(await self.site.network.client(member.name, "amqp")) for member in self.site.members]
-        return f"amqp{'s' if self.site.options.tls else ''}://{self.login()}{','.join(hosts)}"
+        return url.replace("amqp:", "amqps:", 1) if self.site.options.tls else url

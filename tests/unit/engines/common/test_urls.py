@@ -32,7 +32,7 @@ def test_certificates_that_cannot_be_used_are_refused() -> None:
         tls_context("/nowhere/ca.pem", "", "")
 
 
-@pytest.mark.parametrize("scheme", ["postgresql", "nats", "redis", "etcd", "kafka", "rabbitmq", "sqlite"])
+@pytest.mark.parametrize("scheme", ["postgresql", "nats", "redis", "etcd", "kafka", "sqlite"])
 @pytest.mark.parametrize("mark", "/?#[]")
 async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: str, mark: str) -> None:
     with pytest.raises(InvalidConfiguration) as refused:

@@ -2,34 +2,61 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 
+from coterie import App
+from coterie.cli import main
 from coterie.engines.rabbitmq.config import RabbitConfig
 from coterie.errors import InvalidConfiguration
 
 
 def test_a_url_names_brokers_login_virtual_host_and_queue() -> None:
-    config = RabbitConfig.of_queue("amqps://ada:p%40ss@one,[::1]:7/shop/a%2Fb")
+    config = RabbitConfig.from_url("amqps://ada:p%40ss@one,[::1]:7/shop/a%2Fb")
     assert config.server_name == "RabbitMQ at one:5671,[::1]:7"
     assert (config.user, config.password, config.virtual_host, config.queue) == ("ada", "p@ss", "shop", "a/b")
     assert "p@ss" not in repr(config)
-    config = RabbitConfig.from_url("rabbitmq://one")
-    assert (config.servers, config.user, config.virtual_host) == ((("one", 5552),), "guest", "/")
+    config = RabbitConfig.from_url("amqp://one/jobs")
+    assert (config.servers, config.user, config.virtual_host) == ((("one", 5672),), "guest", "/")
 
 
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("rabbitmq://", "address"),
-        ("rabbitmq://one:port", "address"),
-        ("rabbitmq://one/a/b", "too many parts"),
-        ("rabbitmq://one?prefix=amq", "prefix"),
-        ("rabbitmq://one?exchange=a", "unknown option"),
+        ("amqp:///jobs", "address"),
+        ("amqp://one:port/jobs", "address"),
+        ("amqp://one/a/b/c", "too many parts"),
+        ("amqp://one/jobs?prefix=a", "unknown option"),
+        ("rabbitmq://one/jobs", "a queue is at amqp:"),
         ("amqp://one", "names no queue"),
         ("amqp://one/jobs?ca_file=ca.pem", "without TLS"),
     ],
 )
 def test_mistakes_are_explained(url: str, message: str) -> None:
-    parse = RabbitConfig.of_queue if url.startswith("amqp") else RabbitConfig.from_url
     with pytest.raises(InvalidConfiguration, match=message):
-        parse(url)
+        RabbitConfig.from_url(url)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "topics shop --log amqp://mq/jobs",
+        "topics shop --log rabbitmq://mq:5552",
+        "status shop --engine rabbitmqs://mq",
+        "up shop --log rabbitmq",
+        "verify postgres+rabbitmq",
+    ],
+)
+def test_it_is_no_log_and_the_error_says_what_is(
+    words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: App("shop"))
+    with pytest.raises(SystemExit) as ended:
+        main([*words.split(), "--json"])
+    assert ended.value.code == 2
+    hint = json.loads(capsys.readouterr().out)["error"]["hint"]
+    assert "nats, postgres, redis, kafka" in hint
+    assert "at=URL" in hint

@@ -8,7 +8,7 @@ from typing import Protocol
 from ....ports.guarantees import Durability, Scope
 from ....ports.log import Log, Record, Stored
 
-__all__ = ["TOPIC", "LogFixture", "append", "durable", "everything", "several_clients", "trims", "values"]
+__all__ = ["TOPIC", "LogFixture", "append", "durable", "everything", "several_clients", "values"]
 
 TOPIC = "topic"
 
@@ -36,11 +36,6 @@ class LogFixture(Protocol):
 def durable(fixture: LogFixture) -> bool:
     """Whether acknowledged records outlive the clients."""
     return fixture.log.guarantees.durability >= Durability.PROCESS_CRASH
-
-
-def trims(fixture: LogFixture) -> bool:
-    """Whether the log deletes records on request, rather than by their age."""
-    return fixture.log.guarantees.trims
 
 
 def several_clients(fixture: LogFixture) -> bool:

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from ....errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable, Unsupported
+from ....errors import CoterieError, InvalidArgument, Outcome, TooLarge, Unavailable
 from ....ports.log import Log, Record
 from ..suite import HANG_S, background, check, expect, expect_equal, raises
-from .fixture import TOPIC, LogFixture, append, durable, everything, several_clients, trims, values
+from .fixture import TOPIC, LogFixture, append, durable, everything, several_clients, values
 
 
 @check
@@ -115,10 +115,6 @@ async def bounds_say_where_a_partition_begins_and_ends(fixture: LogFixture) -> N
         expect(after.next > last, f"`next` is {after.next}, and the last record has {last}")
         expect(after.first <= found[0].offset, f"`first` is {after.first}, above the oldest record's")
     newest = (await everything(log))[-1].offset
-    if not trims(fixture):
-        with raises(Unsupported, Outcome.NOT_APPLIED, what="a trim that the guarantees rule out"):
-            await log.trim(TOPIC, 0, newest)
-        return
     await log.trim(TOPIC, 0, newest)
     expect_equal((await log.bounds(TOPIC, 0)).first, newest, "the first offset after a trim")
 
@@ -248,7 +244,7 @@ async def waiting_ends_with_the_record(fixture: LogFixture) -> None:
     await append(log, b"third")
 
 
-@check(when=trims)
+@check
 async def trimming_lets_go_of_the_oldest(fixture: LogFixture) -> None:
     """A trim deletes exactly the records below its offset, for all clients at once."""
     log, other = fixture.log, await fixture.connect()
@@ -266,7 +262,7 @@ async def trimming_lets_go_of_the_oldest(fixture: LogFixture) -> None:
             expect_equal((await client.bounds(TOPIC, 0)).first, whole[oldest].offset, "`first`")
 
 
-@check(when=trims)
+@check
 async def offsets_are_never_used_again(fixture: LogFixture) -> None:
     """After everything is trimmed the next record has a later offset than any before."""
     log, other = fixture.log, await fixture.connect()
@@ -369,8 +365,7 @@ async def acknowledged_records_outlive_a_reopening(fixture: LogFixture) -> None:
     for round_ in range(20):
         await append(log, b"%d-a" % round_, b"%d-b" % round_, partition=round_ % 2)
     last = await append(log, b"x", topic="trimmed")
-    if trims(fixture):
-        await log.trim("trimmed", 0, last + 1)
+    await log.trim("trimmed", 0, last + 1)
     await log.delete("deleted")
     before = [await everything(log, partition=partition) for partition in range(2)]
     log = await fixture.reopen()

@@ -7,7 +7,7 @@ import asyncio
 from ....errors import Conflict, InvalidArgument, NotFound, Outcome
 from ....ports.log import Log, Record
 from ..suite import HANG_S, check, expect, expect_equal, raises
-from .fixture import TOPIC, LogFixture, append, everything, trims, values
+from .fixture import TOPIC, LogFixture, append, everything, values
 
 
 @check
@@ -135,11 +135,10 @@ async def partitions_are_apart(fixture: LogFixture) -> None:
             await append(
                 log, *[f"{topic}-{partition}".encode()] * (partition + 1), topic=topic, partition=partition
             )
-    if trims(fixture):
-        await log.trim(TOPIC, 1, (await log.bounds(TOPIC, 1)).next)
+    await log.trim(TOPIC, 1, (await log.bounds(TOPIC, 1)).next)
     for topic in (TOPIC, "other"):
         for partition in range(3):
-            count = 0 if trims(fixture) and (topic, partition) == (TOPIC, 1) else partition + 1
+            count = 0 if (topic, partition) == (TOPIC, 1) else partition + 1
             found = values(await everything(log, topic=topic, partition=partition))
             expect_equal(found, [f"{topic}-{partition}".encode()] * count, f"{topic}, partition {partition}")
     bounds = await log.bounds("other", 0)

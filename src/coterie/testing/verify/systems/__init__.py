@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....engines import find_engine, keeps_events, keeps_state, load
+from ....engines import find_storage, keeps_events, keeps_state, load
 from ....errors import InvalidArgument
 from ..config import VerifyConfig
 from .laboratory import LabSystem
@@ -21,7 +21,7 @@ def system_for(config: VerifyConfig) -> System:
     runs already, `LabError` for a program that is not installed.
     """
     names = [config.engine] if ":" in config.engine else config.engine.split("+")
-    state, events = keeps_state(find_engine(names[0])), keeps_events(find_engine(names[-1]))
+    state, events = keeps_state(find_storage(names[0])), keeps_events(find_storage(names[-1]))
     if len(names) == 1:
         system = _engine_for(config.engine, config)
     elif len(names) > 2 or not state or not events:
@@ -40,7 +40,7 @@ def system_for(config: VerifyConfig) -> System:
 
 
 def _engine_for(name: str, config: VerifyConfig) -> System:
-    engine = find_engine(name)
+    engine = find_storage(name)
     if engine.system:
         system: System = load(engine, engine.system)(name, members=config.members, settings=config.settings)
         return system
