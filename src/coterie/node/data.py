@@ -11,22 +11,21 @@ An import only ever adds to the audit log, and a comparison ignores it.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from ..engines import find_engine, load
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
 from ..kernel import Block, NodeConfig, Retention
-from ..ports import Clock, Engine, Entropy, Log, Store, mask_url
+from ..ports import Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
 from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of
 from .data_file import DataFile, Item, Partition, Writer, check_new, differences
-from .engines import open_engine, open_engines
+from .engines import open_engines
 from .moved import Ends, Move, read_move, serve_moved, stays_behind, write_move
 from .moved_log import MovedLog, copied, original
 
@@ -170,31 +169,17 @@ async def _records_of(log: Log, topic: str, partition: int) -> AsyncIterator[Sto
 async def open_data(
     app: str, config: NodeConfig, *, url: str = "", source: bool = False
 ) -> AsyncIterator[EngineData]:
-    """Open the data of an app where `config` says, or at `url`. A `source` may have an earlier format."""
+    """Open the data of an app where `config` says, or at `url`.
+
+    A `source` shows imported entries with the versions that nodes see.
+    """
     if url:
         config = replace(config, engine=url, store="", log="")
     name = mask_url(config.store or config.engine_url(app))
     async with AsyncExitStack() as stack:
-        opened = await open_engines(
-            app,
-            config,
-            stack,
-            clock=SystemClock(),
-            entropy=SystemEntropy(),
-            opener=_open_any_format if source else open_engine,
-        )
+        opened = await open_engines(app, config, stack, clock=SystemClock(), entropy=SystemEntropy())
         store = await serve_moved(opened.store, app) if source else opened.store
         yield EngineData(app, config, store, opened.log, name=name)
-
-
-async def _open_any_format(url: str, *, clock: Clock, entropy: Entropy) -> Engine:
-    engine = find_engine(url)
-    if engine.open_earlier:
-        opener: Callable[..., Awaitable[Engine | None]] = load(engine, engine.open_earlier)
-        earlier = await opener(url, clock=clock, entropy=entropy)
-        if earlier is not None:
-            return earlier
-    return await open_engine(url, clock=clock, entropy=entropy)
 
 
 async def export_data(

@@ -112,20 +112,14 @@ class Opened(NamedTuple):
 
 
 async def open_engines(
-    app: str,
-    config: NodeConfig,
-    stack: AsyncExitStack,
-    *,
-    clock: Clock,
-    entropy: Entropy,
-    opener: OpenEngine = open_engine,
+    app: str, config: NodeConfig, stack: AsyncExitStack, *, clock: Clock, entropy: Entropy
 ) -> Opened:
     """Open the engines that `config` names, to be closed with `stack`: each URL once."""
     opened: dict[str, Engine] = {}
 
     async def engine(url: str) -> Engine:
         if url not in opened:
-            opened[url] = await opener(url, clock=clock, entropy=entropy)
+            opened[url] = await open_engine(url, clock=clock, entropy=entropy)
             stack.push_async_callback(opened[url].close)
         return opened[url]
 

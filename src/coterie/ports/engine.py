@@ -118,10 +118,6 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Other schemes of its URLs, for instance for TLS."""
     open: str = ""
     """Reference to the function that opens it: an `OpenEngine`. Empty if it only has `open_topic`."""
-    open_earlier: str = ""
-    """Reference to a function like `open` that opens data of an earlier format, only to read it.
-
-    It returns None if there is no such data. Empty if the engine has had one format."""
     open_participant: str = ""
     """Reference to the function that opens a database of this kind which is not the engine of the app, but
     commits together with it: an `OpenParticipant`. Empty if there is none."""

@@ -94,17 +94,13 @@ async def expect_a_push(reader: Any, writer: Any) -> None:
 
 
 @pytest.mark.parametrize("members", [1, 3])
-async def test_records_are_pushed_on_an_older_stream_and_after_a_reconnection(members: int) -> None:
+async def test_records_are_pushed_also_after_a_reconnection(members: int) -> None:
     async with (
         lab.start("nats", members=members) as cluster,
         open_nats(cluster.url) as one,
         open_nats(cluster.url) as other,
     ):
         await one.log.create(TOPIC, 1)
-        name = (await one.log._open(TOPIC, 0)).name
-        config = (await one.jetstream.api(f"STREAM.INFO.{name}"))["config"]
-        del config["republish"]
-        await one.jetstream.api(f"STREAM.UPDATE.{name}", config)
         await expect_a_push(one, other)
         keeps_the_feed = asyncio.create_task(one.log.wait(TOPIC, 0, 10**9))
         await one.jetstream.client.close()  # The engine replaces it.

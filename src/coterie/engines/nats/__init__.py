@@ -10,7 +10,6 @@ ENGINE = EngineDescriptor(
     name="nats",
     aliases=("natss",),
     open="coterie.engines.nats.engine:open_engine",
-    open_earlier="coterie.engines.nats.earlier:open_earlier",
     open_topic="coterie.engines.nats.external:open_topic",
     rotates_login=True,
     guarantees="coterie.engines.nats.guarantees:CONFIGURATIONS",

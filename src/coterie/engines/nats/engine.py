@@ -7,7 +7,7 @@ import json
 import urllib.request
 from typing import Any
 
-from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
+from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from .config import NatsConfig
@@ -16,7 +16,7 @@ from .jetstream import ApiError, JetStream
 from .log import NatsLog
 from .store import NatsStore
 
-__all__ = ["NatsEngine", "has_earlier_store", "open_engine"]
+__all__ = ["NatsEngine", "open_engine"]
 
 _OLDEST = (2, 15, 0)
 """The first version whose batches check keys that they do not write, and do so reliably."""
@@ -64,18 +64,6 @@ class NatsEngine:
             await self.store.open()
         except ApiError as error:
             raise self.jetstream.refusal(error) from error
-        except InvalidConfiguration as error:
-            if await has_earlier_store(self.jetstream, f"{self.config.prefix}-store"):
-                raise self._earlier() from error
-            raise
-
-    def _earlier(self) -> CorruptData:
-        prefix = self.config.prefix
-        old, new = (f"'nats://{self.config.server_name}?prefix={each}'" for each in (prefix, f"{prefix}-2"))
-        return CorruptData(
-            f"the store {prefix!r} of {self.jetstream.server_name} has the format of an earlier Coterie",
-            hint=f"copy its data to another prefix: coterie data import TARGET {old} --engine {new}",
-        )
 
     def statistics(self) -> dict[str, int | float | str]:
         return {
@@ -90,17 +78,6 @@ class NatsEngine:
         await self.store.close()
         await self.log.close()
         await self.jetstream.close()
-
-
-async def has_earlier_store(jetstream: JetStream, name: str) -> bool:
-    """Return whether the stream `name` is a log of commits: there, subjects keep any number of messages."""
-    try:
-        config = (await jetstream.api(f"STREAM.INFO.{name}"))["config"]
-    except ApiError as error:
-        if error.not_found:
-            return False
-        raise jetstream.refusal(error) from error
-    return bool(config["max_msgs_per_subject"] == -1)
 
 
 async def _synced(config: NatsConfig) -> bool:

@@ -67,12 +67,9 @@ class Notifications:
     def __init__(self, jetstream: JetStream) -> None:
         self._jetstream = jetstream
         self._feeds: dict[str, Feed] = {}
-        self._configured: set[str] = set()
 
     async def feed(self, stream: str) -> Feed:
         """Return the feed of a stream. Wait on it at once: it ends when it has no waiters."""
-        if stream not in self._configured:
-            await self._configure(stream)
         if stream not in self._feeds:
             feed, subscription = Feed(), None
             with suppress(NatsError, OSError):  # Without a connection, the waiters poll.
@@ -82,13 +79,6 @@ class Notifications:
                 f"polling {stream}", partial(self._poll, stream, feed, subscription)
             )
         return self._feeds[stream]
-
-    async def _configure(self, stream: str) -> None:
-        """Turn republishing on if an earlier version has created the stream."""
-        config = (await self._jetstream.api(f"STREAM.INFO.{stream}"))["config"]
-        if "republish" not in config:
-            await self._jetstream.api(f"STREAM.UPDATE.{stream}", config | republish(stream))
-        self._configured.add(stream)
 
     async def _poll(self, stream: str, feed: Feed, subscription: Subscription | None) -> None:
         """Wake the waiters at intervals, and unsubscribe when there are none or the client was replaced."""
@@ -108,7 +98,6 @@ class Notifications:
 
     async def deleted(self, stream: str) -> None:
         """Tell the waiters of all clients that a stream was deleted."""
-        self._configured.discard(stream)
         client = self._jetstream.client
         with suppress(NatsError, OSError):
             if client.is_connected:

@@ -10,7 +10,6 @@ ENGINE = EngineDescriptor(
     name="postgres",
     aliases=("postgresql",),
     open="coterie.engines.postgres.engine:open_engine",
-    open_earlier="coterie.engines.postgres.earlier:open_earlier",
     open_participant="coterie.engines.postgres.participant:PostgresParticipant",
     rotates_login=True,
     guarantees="coterie.engines.postgres.guarantees:CONFIGURATIONS",

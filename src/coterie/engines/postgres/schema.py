@@ -39,7 +39,7 @@ _OLDEST = 140_000
 async def prepare(connection: Connection, config: PostgresConfig, deadline: float) -> Settings:
     """Check the server, create the schema if there is none, and return the settings.
 
-    Raises `InvalidConfiguration`, `CorruptData` for a newer format, and `Unavailable` for a standby.
+    Raises `InvalidConfiguration`, `CorruptData` for another format, and `Unavailable` for a standby.
     """
     await connection.connect(deadline)  # Only once, as the error of the first attempt is the most precise.
     made = f"{config.schema}.meta"
@@ -61,26 +61,16 @@ async def prepare(connection: Connection, config: PostgresConfig, deadline: floa
         await connection.execute(_make(config.schema), deadline)
     [[found]] = await connection.fetch(f"SELECT format FROM {made}", deadline=deadline)  # noqa: S608 - checked
     if found != FORMAT:
-        raise _other_format(config, found)
+        raise CorruptData(
+            f"the schema {config.schema} of {config.server_name} was written by another version of Coterie "
+            f"(format {found}, this one knows {FORMAT})",
+            hint="use that version, or name another schema; it was left as it is",
+        )
     return Settings(
         fsync=row["fsync"],
         full_page_writes=row["full_page_writes"],
         synchronous_commit=row["synchronous_commit"],
         synchronous_standby_names=row["standbys"],
-    )
-
-
-def _other_format(config: PostgresConfig, found: int) -> CorruptData:
-    age, hint = "a newer", "upgrade Coterie on this machine, or name another schema; it was left as it is"
-    if found < FORMAT:
-        place, schema = config.address, config.schema
-        old, new = (f"'{place}?schema={each}'" for each in (schema, f"{schema}_{FORMAT}"))
-        age = "an earlier"
-        hint = f"copy its data to another schema: coterie data import TARGET {old} --engine {new}"
-    return CorruptData(
-        f"the schema {config.schema} of {config.server_name} was written by {age} Coterie "
-        f"(format {found}, this one knows {FORMAT})",
-        hint=hint,
     )
 
 

@@ -46,7 +46,7 @@ class Space:
             [free] = self._execute("PRAGMA freelist_count").fetchone()
             [pages] = self._execute("PRAGMA page_count").fetchone()
             if free > max(_KEPT_PAGES, pages // 4):
-                # A file of an older version has no incremental vacuum, and stays as it is.
+                # A file whose owner has switched `auto_vacuum` off stays as it is.
                 self._execute(f"PRAGMA incremental_vacuum({_STEP_PAGES})").fetchall()
                 if self._execute("PRAGMA freelist_count").fetchone() != (free,):
                     self._gave = True
