@@ -21,6 +21,7 @@ from ..ports.codec import Codec, codec_for, type_name
 from ..ports.codec.encryption import EncryptionKeys, MissingKey
 from ..ports.external import TOMBSTONE
 from ..ports.log import Record
+from ..ports.ranges import Range
 from .formats import Format, Json, MessagePack, when_ready
 
 __all__ = ["TopicDefinition", "check_plain_functions"]
@@ -49,14 +50,8 @@ class TopicDefinition(Generic[E]):
         holds_dead_letters: bool = False,
     ) -> None:
         self.name: str = checked_name("a topic", name) + (_DEAD if holds_dead_letters else "")
-        if type(partitions) is not int or not 1 <= partitions <= _MAX_PARTITIONS:
-            raise InvalidConfiguration(
-                f"the topic {name!r} must have 1 to {_MAX_PARTITIONS} partitions, not {partitions!r}"
-            )
-        if not issubclass(type(retention_s), int | float) or not 1 <= retention_s < float("inf"):
-            raise InvalidConfiguration(
-                f"the topic {name!r} keeps events for 1 s or more, not {retention_s!r}"
-            )
+        Range(1, _MAX_PARTITIONS).whole(f"partitions of the topic {name!r}", partitions)
+        Range(1).number(f"retention_s of the topic {name!r}", retention_s)
         check_plain_functions(f"the topic {name!r}", key=key)
         if not isinstance(format, Format | None):
             raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -32,6 +33,7 @@ from ..ports.codec import UNENCODABLE
 from ..ports.context import CURRENT, bound, current
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
 from ..ports.log import Record
+from ..ports.ranges import Range
 from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
 from .definition import TopicDefinition
@@ -328,18 +330,8 @@ class Subscription(Generic[E]):
         self.group: str = checked_name("a group", group)
         self.name: str = f"{group}/{topic.name}"
         """The group and the topic: what plans and cursors call it."""
-        if type(concurrency) is not int or not 1 <= concurrency <= _MAX_AT_ONCE:
-            raise InvalidConfiguration(
-                f"a node handles 1 to {_MAX_AT_ONCE} events of a partition at once, not {concurrency!r}"
-            )
-        if type(most) is not int or not 1 <= most <= _MAX_AT_ONCE or not 0 <= within_s <= 60:
-            raise InvalidConfiguration(
-                f"a handler gets 1 to {_MAX_AT_ONCE} events within up to 60 s: not {most!r}, {within_s!r}"
-            )
-        if not (timeout_s > 0 and 0 <= handover_s < float("inf")):
-            raise InvalidConfiguration(
-                f"timeout_s must be above 0, and handover_s 0 or more: not {timeout_s!r}, {handover_s!r}"
-            )
+        of = f"of the subscription {self.name}"
+        Range(1, _MAX_AT_ONCE, unit="events at once").whole(f"concurrency {of}", concurrency)
         self.start: Start = checked_start(start, topic)
         self.gives: Gives = gives
         self.batches: bool = gives in {"batch", "events"}
@@ -350,11 +342,11 @@ class Subscription(Generic[E]):
         self.concurrency: int = 1 if self.batches else concurrency
         self.retry: Retry = _checked_retry(retry)
         self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
-        self.timeout_s: float = timeout_s
-        self.handover_s: float = handover_s
+        self.timeout_s: float = Range(above=0, most=math.inf).number(f"timeout_s {of}", timeout_s)
+        self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
         self.native: bool = native
-        self.most: int = most
-        self.within_s: float = within_s
+        self.most: int = Range(1, _MAX_AT_ONCE, unit="events").whole(f"most {of}", most)
+        self.within_s: float = Range(0, 60).number(f"within_s {of}", within_s)
         self.handler: Callable[..., Awaitable[None]] = handler
         self.transaction: Transactional[[Any], None] | None = None
         """The handler as a transaction, if it takes one."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from ..errors import InvalidConfiguration
+from ..ports.ranges import DAY_S, Range, check_fields, check_known
 
 __all__ = ["LOOPBACK_HOSTS", "GatewayConfig", "OidcConfig", "is_secure_url"]
 
@@ -20,6 +21,9 @@ _ALGORITHMS = (
     "Ed25519",
     "EdDSA",
 )
+
+_Time = Annotated[float, Range(above=0, most=DAY_S)]
+_Limit = Annotated[int, Range(1, 1 << 30)]
 
 
 def is_secure_url(url: str) -> bool:
@@ -78,7 +82,7 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Whether browsers can log in at `/login`."""
     console: bool | None = None
     """Whether `/console` is served. By default it is only if the node tells callers apart."""
-    session_s: float = 8 * 3600.0
+    session_s: _Time = 8 * 3600.0
     """How long a login lasts, in seconds."""
     certificate: str = ""
     """The PEM file with the certificate chain for HTTPS. It is loaded again when it changes."""
@@ -90,73 +94,41 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The topics that clients may follow at `/topics/NAME`."""
     topic_origins: tuple[str, ...] = ()
     """Other origins whose web pages may follow these topics, such as `https://shop.example`."""
-    max_topic_streams: int = 512
+    max_topic_streams: _Limit = 512
     """How many clients may follow topics at the same time. They do not count towards `max_requests`."""
-    max_edges: int = 512
+    max_edges: _Limit = 512
     """How many edge nodes may be connected at the same time. They count towards `max_connections`."""
-    max_edge_bytes: int = 64 * 1024 * 1024
+    max_edge_bytes: _Limit = 64 * 1024 * 1024
     """How much of each node's memory the uploads of one edge principal may take, in all eventual maps."""
-    max_edge_writers: int = 10_000
+    max_edge_writers: _Limit = 10_000
     """How many writers and edge names one principal may ever register. Each stays in the Store."""
-    heartbeat_s: float = 10.0
+    heartbeat_s: _Time = 10.0
     """How often a client of a quiet topic gets a message, so that proxies keep its connection, in seconds."""
-    timeout_s: float = 5.0
+    timeout_s: Annotated[float, Range(above=0, most="max_timeout_s")] = 5.0
     """The timeout of a call whose request sets none, in seconds."""
-    max_timeout_s: float = 300.0
+    max_timeout_s: _Time = 300.0
     """The longest timeout that a request may set, in seconds."""
-    stream_timeout_s: float = 3600.0
+    stream_timeout_s: _Time = 3600.0
     """The timeout of a stream whose request sets none, and the longest one, in seconds."""
-    max_body_bytes: int = 1024 * 1024
-    body_timeout_s: float = 10.0
+    max_body_bytes: _Limit = 1024 * 1024
+    body_timeout_s: _Time = 10.0
     """How long a client may take to send a request's body, in seconds."""
-    max_head_bytes: int = 16 * 1024
+    max_head_bytes: _Limit = 16 * 1024
     """The size limit of a request's target and headers together."""
-    head_timeout_s: float = 10.0
+    head_timeout_s: _Time = 10.0
     """How long a client may take to send a request's head, in seconds."""
-    stall_timeout_s: float = 30.0
+    stall_timeout_s: _Time = 30.0
     """How long a client may stop reading a response, in seconds."""
-    keep_alive_s: float = 15.0
+    keep_alive_s: _Time = 15.0
     """How long an idle connection is kept, in seconds."""
-    max_connections: int = 1024
-    max_requests: int = 512
+    max_connections: _Limit = 1024
+    max_requests: _Limit = 512
     """How many requests are served at the same time. Further ones are refused."""
-    linger_s: float = 0.25
+    linger_s: Annotated[float, Range(0, 60)] = 0.25
     """How long `drain` keeps idle connections open, for requests that are already on their way."""
 
     def __post_init__(self) -> None:
-        for name in (
-            "timeout_s",
-            "max_timeout_s",
-            "stream_timeout_s",
-            "body_timeout_s",
-            "head_timeout_s",
-            "stall_timeout_s",
-            "keep_alive_s",
-            "heartbeat_s",
-            "session_s",
-        ):
-            value = getattr(self, name)
-            if not 0 < value <= 86400:
-                raise InvalidConfiguration(f"{name} must be above 0 and at most 86400 seconds, not {value!r}")
-        for name in (
-            "max_body_bytes",
-            "max_head_bytes",
-            "max_connections",
-            "max_requests",
-            "max_topic_streams",
-            "max_edges",
-            "max_edge_bytes",
-            "max_edge_writers",
-        ):
-            value = getattr(self, name)
-            if not 1 <= value <= 1 << 30:
-                raise InvalidConfiguration(f"{name} must be between 1 and 2**30, not {value!r}")
-        if not 0 <= self.linger_s <= 60:
-            raise InvalidConfiguration(f"linger_s must be between 0 and 60 seconds, not {self.linger_s!r}")
-        if self.timeout_s > self.max_timeout_s:
-            raise InvalidConfiguration(
-                f"timeout_s ({self.timeout_s}) must not exceed max_timeout_s ({self.max_timeout_s})"
-            )
+        check_fields(self)
         if self.token and (len(self.token) < 16 or not self.token.isascii() or not self.token.isprintable()):
             raise InvalidConfiguration(
                 "token must have at least 16 printable ASCII characters",
@@ -198,14 +170,16 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
                 f"[gateway] has no {min(own)!r}",
                 hint="set `http` and `http_token`, which stand above all tables",
             )
+        known = [name for name in cls.__struct_fields__ if name not in {"address", "token"}]
+        for name in table:
+            check_known(name, known, f"[gateway] has no {name!r}")
         given = {**table, "token": token} | ({} if address is None else {"address": address})
         try:
             return msgspec.convert(given, cls)
         except msgspec.ValidationError as error:
             if isinstance(error.__cause__, InvalidConfiguration):
                 raise error.__cause__ from None
-            names = ", ".join(name for name in cls.__struct_fields__ if name not in {"address", "token"})
-            raise InvalidConfiguration(f"[gateway] {error}", hint=f"there are: {names}") from None
+            raise InvalidConfiguration(f"[gateway] {error}") from None
 
     def host_and_port(self) -> tuple[str, int]:
         """Return the host, without brackets, and the port of `address`."""

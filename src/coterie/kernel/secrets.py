@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ..errors import InvalidConfiguration
+from ..ports.ranges import DAY_S, Range
 from .telemetry.logs import conceal
 
 __all__ = ["Secret"]
@@ -45,8 +46,8 @@ class Secret:
     ) -> None:
         if file and command:
             raise InvalidConfiguration(f"the secret {name!r} has both a file and a command", hint="keep one")
-        if refresh_s is not None and not 0 < refresh_s <= 86400:
-            raise InvalidConfiguration(f"refresh_s must be above 0 and at most 86400, not {refresh_s!r}")
+        if refresh_s is not None:
+            Range(above=0, most=DAY_S).number(f"refresh_s of the secret {name!r}", refresh_s)
         self.name: str = name
         self.variable: str = env or f"COTERIE_SECRET_{name.upper().replace('-', '_')}"
         self.source: str = ""

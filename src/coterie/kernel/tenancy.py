@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 
 from ..errors import InvalidArgument, InvalidConfiguration, PermissionDenied
 from ..ports.context import Principal, current
+from ..ports.ranges import Range, check_fields
 from .names import quoted, unquoted
 
 __all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefix"]
@@ -19,19 +19,17 @@ __all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefi
 class Quota(msgspec.Struct, frozen=True, kw_only=True):
     """What one tenant may use. 0 means no limit."""
 
-    calls_per_s: float = 0
+    calls_per_s: Annotated[float, Range(0)] = 0
     """Calls in the whole cluster, on average."""
-    burst: int = 0
+    burst: Annotated[int, Range(0)] = 0
     """How many calls may come at once after a quiet time; by default, those of one second."""
-    in_flight: int = 0
+    in_flight: Annotated[int, Range(0)] = 0
     """Calls and streams that one node answers at once."""
-    stored_bytes: int = 0
+    stored_bytes: Annotated[int, Range(0)] = 0
     """Keys and values in all per-tenant maps together."""
 
     def __post_init__(self) -> None:
-        for name, value in msgspec.structs.asdict(self).items():
-            if not isinstance(value, int | float) or not 0 <= value < math.inf:
-                raise InvalidConfiguration(f"{name} must be a number of 0 or more, not {value!r}")
+        check_fields(self)
         if self.burst and not self.calls_per_s:
             raise InvalidConfiguration("burst has no effect without calls_per_s")
 

@@ -13,6 +13,7 @@ import msgspec
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
+from ..ports.ranges import Range
 
 __all__ = ["Promise", "TrialDeclarations", "Workload"]
 
@@ -104,10 +105,8 @@ def _workload(function: Callable[..., Any], *, clients: int, pause_s: float) -> 
     name = _name(function)
     if not inspect.iscoroutinefunction(function):
         raise InvalidConfiguration(f"the workload {name!r} must be an `async def` function")
-    if type(clients) is not int or not 1 <= clients <= 100:
-        raise InvalidConfiguration(f"the workload {name!r} must have 1 to 100 clients, not {clients!r}")
-    if not 0 <= pause_s <= 3600:
-        raise InvalidConfiguration(f"the workload {name!r} must pause for 0 to 3,600 s, not {pause_s!r}")
+    Range(1, 100).whole(f"clients of the workload {name!r}", clients)
+    Range(0, 3600).number(f"pause_s of the workload {name!r}", pause_s)
     required = _required(function)
     if required > 1:
         raise InvalidConfiguration(
@@ -123,10 +122,7 @@ def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
     name = _name(function)
     if not callable(function) or _required(function):
         raise InvalidConfiguration(f"{name!r} of app.{kind} must be a function without arguments")
-    if not 0 <= within_s <= 3600:
-        raise InvalidConfiguration(
-            f"{name!r} of app.{kind} must become true within 0 to 3,600 s, not {within_s!r}"
-        )
+    Range(0, 3600).number(f"within_s of {name!r} in app.{kind}", within_s)
     return Promise(name=name, function=function, within_s=within_s)
 
 

@@ -387,7 +387,7 @@ async def stream(self: Any) -> Any:
         (Actor[int], {"on_activate": lambda self: 1}, {}, "must be an `async def`"),
         (Actor[int], {"__init__": lambda self, key: None}, {}, "without arguments"),
         (Actor[int], {}, {"idle": 1}, "no option 'idle'"),
-        (Actor[int], {}, {"mailbox": 0}, "above 0"),
+        (Actor[int], {}, {"mailbox": 0}, "mailbox of an actor must be at least 1"),
     ],
 )
 def test_a_bad_declaration_says_what_is_wrong(base: Any, members: Any, options: Any, message: str) -> None:

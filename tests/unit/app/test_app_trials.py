@@ -58,11 +58,11 @@ def plain() -> None: ...
     [
         ("workload", plain, {}, "must be an `async def` function"),
         ("workload", two, {}, "takes 2 arguments"),
-        ("workload", argument, {"clients": 0}, "must have 1 to 100 clients, not 0"),
-        ("workload", argument, {"pause_s": -1}, "must pause for 0 to 3,600 s, not -1"),
+        ("workload", argument, {"clients": 0}, "clients of .* must be between 1 and 100, not 0"),
+        ("workload", argument, {"pause_s": -1}, "pause_s of .* between 0 and 3600 seconds, not -1"),
         ("always", argument, {}, "of app.always must be a function without arguments"),
         ("eventually", argument, {}, "of app.eventually must be a function without arguments"),
-        ("eventually", plain, {"within_s": -1}, "within 0 to 3,600 s, not -1"),
+        ("eventually", plain, {"within_s": -1}, "within_s of .* between 0 and 3600 seconds, not -1"),
     ],
 )
 def test_what_cannot_be_one_is_refused(kind: str, function: Any, options: Any, problem: str) -> None:

@@ -159,7 +159,7 @@ def test_a_file_overrides_single_fields() -> None:
         ({"retry": {"attempts": "many"}}, "retry.attempts: expected `int`, got `str`"),
         ({"queue": "off"}, "queue: expected a table, got `str`"),
         ({"hedge": {"quantil": 0.9}}, "there is no 'hedge.quantil' to set (did you mean 'quantile'?)"),
-        ({"hedge": {"quantile": 2}}, "hedge: not usable for hedging"),
+        ({"hedge": {"quantile": 2}}, "hedge: quantile of a hedge must be above 0 and below 1, not 2"),
         ({"rate": {"per": 3.0}}, "rate: table missing required field `rate`"),
         ({"limit": "many"}, "limit: expected `int | table | 'off'`, got `str`"),
     ],

@@ -134,7 +134,7 @@ def test_what_the_file_says_is_what_counts(at_once: Any, length: int, level: int
         ({"Shop": {"limit": 3, "queue": {"len": 3}}}, "no 'queue.len' to set .did you mean 'length'"),
         ({"Shop": {"priority": 0}}, r'neither .*admission.Shop. has one .set .*admission."Shop.buy"'),
         ({"priority": 0}, "a priority says which calls to a service go before the others"),
-        ({"Shop.look": {"priority": 4}}, r'"Shop.look"\]: a priority is 0, 1, 2 or 3, not 4'),
+        ({"Shop.look": {"priority": 4}}, r'"Shop.look"\]: a priority must be 0, 1, 2 or 3, not 4'),
         ({"Shop.look": {"queue": {"length": 3}}}, r'"Shop.look"\]: a queue and no limit'),
         ({"Shop.follow": {"limit": 3}}, r'"Shop.follow"\]: it is a stream, and streams have no limit'),
     ],

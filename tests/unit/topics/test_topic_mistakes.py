@@ -29,7 +29,7 @@ async def three(number: int, first: Any, second: Any) -> None: ...
 
 MISTAKES: dict[str, Any] = {
     "key= of the topic": lambda app, _: app.topic("a", int, key="sku"),
-    "1 s or more": lambda app, _: app.topic("a", int, retention_s=timedelta(days=1)),
+    "at least 1 second": lambda app, _: app.topic("a", int, retention_s=timedelta(days=1)),
     "format=": lambda app, _: app.topic("a", int, format=Json),
     "dead letters": lambda app, _: app.topic("orders-dead", int),
     "retry=": lambda _, orders: orders.subscribe(group="a", retry=3)(plain),

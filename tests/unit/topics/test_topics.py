@@ -217,5 +217,5 @@ async def test_what_makes_no_sense_is_refused(cluster: Cluster) -> None:
         await alerts.publish(3)  # type: ignore[arg-type]
     with pytest.raises(InvalidConfiguration, match="twice"):
         alerts.subscribe(group="alarm")(alarm.handler)
-    with pytest.raises(InvalidConfiguration, match="1 to 1024 partitions"):
+    with pytest.raises(InvalidConfiguration, match=r"partitions of the topic .* between 1 and 1024"):
         app.topic("none", str, partitions=-1)

@@ -37,7 +37,7 @@ def joining(window: Any, right: str = "b") -> App:
         (lambda: Tumbling(0), "seconds of a window"),
         (lambda: Tumbling(1, keep_s=float("inf")), "keep_s of a window"),
         (lambda: Sliding(1, late_s=float("nan")), "late_s of a window"),
-        (lambda: Sliding(1, most=0), "most=0"),
+        (lambda: Sliding(1, most=0), "most of a window must be between 1 and 10,000 events"),
         (lambda: joining(Tumbling(1)), "must be Sliding"),
         (lambda: joining(Sliding(1), right="a"), "with itself"),
     ],

@@ -256,10 +256,10 @@ async def test_a_run_that_is_retried_waits_for_a_place_again() -> None:
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ({"concurrency": 0}, "1 to 10000, not 0"),
+        ({"concurrency": 0}, "between 1 and 10,000 runs at once, not 0"),
         ({"per_key": 0}, "per_key is how many"),
         ({"concurrency": 1.5}, "not 1.5"),
-        ({"per_s": 0}, "per_s is how many"),
+        ({"per_s": 0}, "per_s of the queue .* starts per second"),
     ],
 )
 def test_a_queue_that_makes_no_sense_is_refused(options: Any, told: str) -> None:

@@ -15,7 +15,7 @@ from typing import Protocol
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import Range
 from .latency import PeakEwma
 
 __all__ = [
@@ -190,10 +190,8 @@ class ConsistentHash:
     """
 
     def __init__(self, *, points: int = 100, balance: float = 1.25) -> None:
-        if not 1 <= points <= 10_000 or balance <= 1:
-            raise InvalidConfiguration(f"points from 1 to 10,000, balance above 1: not {points}, {balance}")
-        self._points = points
-        self._balance = balance
+        self._points = Range(1, 10_000).whole("points", points)
+        self._balance = Range(above=1, most=math.inf).number("balance", balance)
         self._built_for: tuple[str, ...] = ()
         self._places: list[int] = []
         self._owners: list[int] = []

@@ -13,10 +13,12 @@ resilience4j's documentation.
 from __future__ import annotations
 
 import enum
+import math
+from typing import Annotated
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import Count, Range, Timeout, check_fields
 
 __all__ = ["Breaker", "BreakerConfig", "BreakerState", "Window"]
 
@@ -27,27 +29,22 @@ _ROUNDING_S = 1e-6
 class BreakerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """When a breaker opens, and for how long."""
 
-    error_ratio: float = 0.5
+    error_ratio: Annotated[float, Range(above=0, most=1)] = 0.5
     """Opens when at least this part of the calls in the window failed."""
-    slow_ratio: float = 1.0
+    slow_ratio: Annotated[float, Range(above=0, most=1)] = 1.0
     """Opens when at least this part of the calls in the window took longer than `slow_s`."""
-    slow_s: float = 5.0
-    window_s: float = 10.0
-    min_calls: int = 10
+    slow_s: Annotated[float, Range(above=0, most=math.inf)] = 5.0
+    window_s: Timeout = 10.0
+    min_calls: Count = 10
     """With fewer calls in the window it stays closed: two failures out of three say little."""
-    open_s: float = 1.0
+    open_s: Annotated[float, Range(above=0, most="longest_open_s")] = 1.0
     """How long it stays open at first. This doubles each time a probe fails."""
-    longest_open_s: float = 30.0
-    probes: int = 2
+    longest_open_s: Annotated[float, Range(above=0, most=math.inf)] = 30.0
+    probes: Count = 2
     """How many calls must succeed in a row before it closes. As many may be under way at once."""
 
     def __post_init__(self) -> None:
-        if not (0 < self.error_ratio <= 1 and 0 < self.slow_ratio <= 1):
-            raise InvalidConfiguration(f"the ratios of a breaker must be above 0 and at most 1: {self}")
-        if not (self.slow_s > 0 and 0 < self.window_s <= 3600 and 0 < self.open_s <= self.longest_open_s):
-            raise InvalidConfiguration(f"the times of a breaker must be positive and in order: {self}")
-        if self.min_calls < 1 or self.probes < 1:
-            raise InvalidConfiguration(f"a breaker needs at least one call and one probe: {self}")
+        check_fields(self, "a breaker")
 
 
 class Window:

@@ -7,10 +7,11 @@ once, and none if too few are healthy: then the fault is elsewhere, and the heal
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Annotated
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import Range, Share, check_fields
 from .balance import Target
 from .breaker import Breaker, BreakerConfig, BreakerState
 
@@ -20,16 +21,13 @@ __all__ = ["Ejection", "EjectionConfig"]
 class EjectionConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How many targets may be ejected at once."""
 
-    most: float = 0.5
+    most: Annotated[float, Range(0, 0.5)] = 0.5
     """The part of the targets that may be ejected, at most half and rounded down: one of three."""
-    panic: float = 0.3
+    panic: Share = 0.3
     """If a smaller part of the targets than this has closed breakers, none is ejected."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.most <= 0.5 or not 0 <= self.panic <= 1:
-            raise InvalidConfiguration(
-                f"never more than half may be ejected: most from 0 to 0.5, panic from 0 to 1, not {self}"
-            )
+        check_fields(self, "an ejection")
 
 
 class Ejection:

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import enum
 import math
+from typing import Annotated
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import Count, Range, check_fields
 
 __all__ = ["AdaptiveLimit", "AdaptiveLimitConfig", "check_limit"]
 
+_MAX_LIMIT = 1_000_000
 _CLEARLY_FASTER = 0.75
 """With half as many under way, calls took at most this part of the time: they had been waiting."""
 _FIRST_PROBE_AFTER = 10
@@ -35,37 +37,30 @@ class _Phase(enum.Enum):
 class AdaptiveLimitConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The bounds of an adaptive limit, and how quickly it moves."""
 
-    initial: int = 32
-    lowest: int = 4
-    highest: int = 1024
-    tolerance: float = 1.5
+    initial: Annotated[int, Range("lowest", "highest")] = 32
+    lowest: Annotated[int, Range(1, _MAX_LIMIT)] = 4
+    highest: Annotated[int, Range(1, _MAX_LIMIT)] = 1024
+    tolerance: Annotated[float, Range(1)] = 1.5
     """The limit shrinks when the latency is more than this many times that without load."""
-    sample_s: float = 0.1
+    sample_s: Annotated[float, Range(above=0, most="probe_every_s")] = 0.1
     """A sample takes at least this time ..."""
-    min_samples: int = 10
+    min_samples: Count = 10
     """... and has at least this many calls."""
-    smoothing: float = 0.2
+    smoothing: Annotated[float, Range(above=0, most=1)] = 0.2
     """How far one sample moves the limit: 0 not at all, 1 all the way."""
-    probe_every_s: float = 30.0
+    probe_every_s: Annotated[float, Range(above=0, most=math.inf)] = 30.0
     """How often the latency without load is measured."""
-    backoff: float = 0.9
+    backoff: Annotated[float, Range(above=0, below=1)] = 0.9
     """The factor for the limit after a sample in which a call was dropped or timed out."""
 
     def __post_init__(self) -> None:
-        if not 1 <= self.lowest <= self.initial <= self.highest <= 1_000_000:
-            raise InvalidConfiguration(
-                f"the limits must have 1 <= lowest <= initial <= highest <= 1,000,000: {self}"
-            )
-        if self.tolerance < 1 or not 0 < self.smoothing <= 1 or not 0 < self.backoff < 1:
-            raise InvalidConfiguration(f"not usable for an adaptive limit: {self}")
-        if self.sample_s <= 0 or self.probe_every_s < self.sample_s or self.min_samples < 1:
-            raise InvalidConfiguration(f"not usable for an adaptive limit: {self}")
+        check_fields(self, "an adaptive limit")
 
 
 def check_limit(limit: object) -> None:
-    """Raise `InvalidConfiguration` if `limit` is a number that cannot be a limit."""
-    if isinstance(limit, int) and not 1 <= limit <= 1_000_000:
-        raise InvalidConfiguration(f"limit must be between 1 and 1,000,000, not {limit}")
+    """Raise `InvalidConfiguration` unless `limit` is a fixed limit, an adaptive one, or None."""
+    if not isinstance(limit, AdaptiveLimitConfig | None):
+        Range(1, _MAX_LIMIT).whole("limit", limit)
 
 
 class AdaptiveLimit:

@@ -7,7 +7,8 @@ from typing import Any, TypeVar, get_args, get_type_hints
 
 import msgspec
 
-from ...errors import InvalidConfiguration, most_similar
+from ...errors import InvalidConfiguration
+from ...ports.ranges import check_known
 
 __all__ = ["flat", "names", "overridden"]
 
@@ -92,9 +93,4 @@ def _is_struct(tp: object) -> bool:
 
 def _check_name(name: str, types: Mapping[str, Any], prefix: str) -> None:
     known = [each for each in types if each not in _NOT_IN_A_FILE]
-    if name not in known:
-        near = most_similar(name, known)
-        raise InvalidConfiguration(
-            f"there is no {prefix + name!r} to set",
-            hint=f"did you mean {near!r}?" if near else f"there are: {', '.join(known)}",
-        )
+    check_known(name, known, f"there is no {prefix + name!r} to set")

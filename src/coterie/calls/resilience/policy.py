@@ -14,11 +14,11 @@ The parts of a policy always apply in this order, from the outside in:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import DAY_S, Count, Range, Seconds, check_fields
 from .breaker import BreakerConfig
 from .ejection import EjectionConfig
 from .limit import AdaptiveLimitConfig, check_limit
@@ -36,24 +36,23 @@ class Hedge(msgspec.Struct, frozen=True, kw_only=True):
     Source: Dean and Barroso, "The Tail at Scale" (2013).
     """
 
-    quantile: float = 0.95
+    quantile: Annotated[float, Range(above=0, below=1)] = 0.95
     """The second attempt begins after the time in which this part of the calls has ended ..."""
-    least_s: float = 0.001
+    least_s: Seconds = 0.001
     """... but never sooner than this."""
-    min_calls: int = 50
+    min_calls: Count = 50
     """With fewer calls to learn from, there is no second attempt."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.quantile < 1 or self.least_s < 0 or self.min_calls < 1:
-            raise InvalidConfiguration(f"not usable for hedging: {self}")
+        check_fields(self, "a hedge")
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """How calls are protected against failures and overload. `None` switches a part off."""
 
-    timeout_s: float | None = 5.0
+    timeout_s: Annotated[float, Range(above=0, most=DAY_S)] | None = 5.0
     """How long the whole call may take, with all its attempts."""
-    attempt_timeout_s: float | None = None
+    attempt_timeout_s: Annotated[float, Range(above=0, most=DAY_S)] | None = None
     """How long one attempt may take. An attempt that is cut off has an unknown outcome."""
     rate: Rate | None = None
     limit: int | AdaptiveLimitConfig | None = None
@@ -67,10 +66,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """How many endpoints may get no calls because their breakers are open."""
 
     def __post_init__(self) -> None:
-        for name in ("timeout_s", "attempt_timeout_s"):
-            value = getattr(self, name)
-            if value is not None and not 0 < value <= 86400:
-                raise InvalidConfiguration(f"{name} must be above 0 and at most 86400 seconds, not {value}")
+        check_fields(self)
         check_limit(self.limit)
 
     @classmethod

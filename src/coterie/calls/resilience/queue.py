@@ -10,11 +10,11 @@ requests.
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
+from typing import Annotated, Generic, TypeVar
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import Range, Timeout, check_fields
 
 __all__ = ["AdmissionQueue", "Priority", "QueueConfig", "Waiting"]
 
@@ -28,16 +28,15 @@ LEVELS = 4
 class QueueConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The bounds of an admission queue."""
 
-    length: int = 128
+    length: Annotated[int, Range(0, 1_000_000)] = 128
     """How many calls may wait. With 0, a call that cannot begin at once is refused."""
-    target_s: float = 0.005
+    target_s: Annotated[float, Range(above=0, most="interval_s")] = 0.005
     """The longest wait during overload."""
-    interval_s: float = 0.1
+    interval_s: Timeout = 0.1
     """The longest wait otherwise. Overload begins when the queue was not empty for this time."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.length <= 1_000_000 or not 0 < self.target_s <= self.interval_s <= 3600:
-            raise InvalidConfiguration(f"a queue needs length >= 0 and 0 < target_s <= interval_s: {self}")
+        check_fields(self, "a queue")
 
 
 class Waiting(msgspec.Struct, Generic[T], eq=False):

@@ -6,9 +6,11 @@ ITU-T I.371). It keeps one number, the time at which the next unit is due, and s
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import DAY_S, Range, check_fields
 
 __all__ = ["Gcra", "Rate", "grant"]
 
@@ -16,15 +18,12 @@ __all__ = ["Gcra", "Rate", "grant"]
 class Rate(msgspec.Struct, frozen=True, kw_only=True):
     """How much is allowed: `rate` units per `per` seconds on average, and at most `burst` at once."""
 
-    rate: float
-    per: float = 1.0
-    burst: int = 1
+    rate: Annotated[float, Range(above=0, below=1e9)]
+    per: Annotated[float, Range(above=0, most=366 * DAY_S, unit="seconds")] = 1.0
+    burst: Annotated[int, Range(1, 1_000_000_000)] = 1
 
     def __post_init__(self) -> None:
-        if not (0 < self.rate < 1e9 and 0 < self.per <= 86400 * 366 and 1 <= self.burst <= 1_000_000_000):
-            raise InvalidConfiguration(
-                f"a rate needs rate > 0, per > 0 seconds and a burst of at least 1, not {self}"
-            )
+        check_fields(self)
 
     @property
     def interval_s(self) -> float:

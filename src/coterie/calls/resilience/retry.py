@@ -7,12 +7,15 @@ al., "Metastable Failures in Distributed Systems" (HotOS 2021), for what happens
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from typing import Annotated
 
 import msgspec
 
-from ...errors import CoterieError, DeadlineExceeded, InvalidConfiguration, Outcome, Overloaded, Unavailable
+from ...errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
 from ...kernel import PolicyEventKind
+from ...ports.ranges import Range, check_fields
 
 __all__ = ["Retry", "RetryBudget", "RetryBudgetConfig"]
 
@@ -20,18 +23,15 @@ __all__ = ["Retry", "RetryBudget", "RetryBudgetConfig"]
 class RetryBudgetConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How much of the traffic may be retries."""
 
-    ratio: float = 0.1
+    ratio: Annotated[float, Range(0, 10)] = 0.1
     """Retries per first attempt, in the long run: 0.1 adds at most a tenth to a failing service's load."""
-    floor_per_s: float = 1.0
+    floor_per_s: Annotated[float, Range(0)] = 1.0
     """Retries per second that are always allowed, for callers with little traffic."""
-    burst: float = 20.0
+    burst: Annotated[float, Range(1, math.inf)] = 20.0
     """How many retries can be saved up."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.ratio <= 10 or self.floor_per_s < 0 or self.burst < 1:
-            raise InvalidConfiguration(
-                f"a retry budget has a ratio of 0 to 10, a floor from 0 and a burst from 1: {self}"
-            )
+        check_fields(self, "a retry budget")
 
 
 class RetryBudget:
@@ -77,22 +77,17 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True):
     An attempt that took too long, and the errors in `also`, are retried if the operation is idempotent.
     """
 
-    attempts: int = 3
+    attempts: Annotated[int, Range(1, 100)] = 3
     """How many attempts there are, including the first one."""
-    base_s: float = 0.02
+    base_s: Annotated[float, Range(0, "longest_s")] = 0.02
     """The longest pause before the first retry. It doubles with each further one, up to `longest_s`."""
-    longest_s: float = 1.0
+    longest_s: Annotated[float, Range(0, 3600)] = 1.0
     also: tuple[type[Exception], ...] = ()
     """Errors of other libraries that are retried as well. Their outcome counts as unknown."""
     budget: RetryBudgetConfig = RetryBudgetConfig()
 
     def __post_init__(self) -> None:
-        if not 1 <= self.attempts <= 100:
-            raise InvalidConfiguration(f"attempts must be between 1 and 100, not {self.attempts}")
-        if not 0 <= self.base_s <= self.longest_s <= 3600:
-            raise InvalidConfiguration(
-                f"the pauses must have 0 <= base_s <= longest_s <= 3600, not {self.base_s}, {self.longest_s}"
-            )
+        check_fields(self)
 
     def allows(self, error: BaseException, *, idempotent: bool) -> bool:
         """Return whether another attempt could succeed and would do no harm."""

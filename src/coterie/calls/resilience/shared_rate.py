@@ -19,7 +19,6 @@ import msgspec
 from ...errors import (
     Conflict,
     InvalidArgument,
-    InvalidConfiguration,
     LeaseLost,
     Outcome,
     RateLimited,
@@ -30,6 +29,7 @@ from ...ports.clock import Clock
 from ...ports.codec import record_decoder
 from ...ports.context import bound
 from ...ports.entropy import Entropy
+from ...ports.ranges import check_choice
 from ...ports.store import Check, Commit, Put, Store, version_of
 from .rate import Rate, grant
 
@@ -66,8 +66,7 @@ class RateLimit:
     """
 
     def __init__(self, name: str, rate: Rate, *, when_unsure: WhenUnsure = "open") -> None:
-        if when_unsure not in {"open", "closed"}:
-            raise InvalidConfiguration(f"when_unsure must be 'open' or 'closed', not {when_unsure!r}")
+        check_choice("when_unsure", when_unsure, ("open", "closed"))
         self.name = name
         self.rate = rate
         self.when_unsure: WhenUnsure = when_unsure

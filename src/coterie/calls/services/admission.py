@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import InvalidConfiguration
+from ...ports.ranges import check_choice
 from ..resilience import AdaptiveLimitConfig, Priority, QueueConfig
 from .overrides import Sourced, check_tables, place
 from .spec import Admission, MethodSpec, ServiceSpec
@@ -131,5 +132,4 @@ def _overridden(declared: Sourced[A], layers: Sequence[tuple[str, Mapping[str, A
 
 
 def _check_priority(level: object) -> None:
-    if level not in range(4):
-        raise InvalidConfiguration(f"a priority is 0, 1, 2 or 3, not {level!r}")
+    check_choice("a priority", level, (0, 1, 2, 3))

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from ...errors import DeadlineExceeded, InvalidConfiguration, Outcome
+from ...errors import DeadlineExceeded, Outcome
+from ...ports.ranges import Range
 from ..resilience import (
     Balancer,
     Gcra,
@@ -110,10 +111,8 @@ class Plans:
         listener: Listener | None = None,
         attempts: bool = False,
     ) -> None:
-        if timeout_s is not None and not 0 < timeout_s <= _MAX_S:
-            raise InvalidConfiguration(
-                f"the timeout of calls is above 0 s and at most a day, not {timeout_s} s"
-            )
+        if timeout_s is not None:
+            Range(above=0, most=_MAX_S).number("timeout_s of a client", timeout_s)
         self._spec = spec
         self._policy_of = policy_of
         self._priority_of = priority_of

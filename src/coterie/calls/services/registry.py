@@ -17,6 +17,7 @@ import msgspec
 from ... import errors as _errors
 from ...errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
 from ...ports.codec import UNENCODABLE, Codec, codec_for, encode_hook
+from ...ports.ranges import Range
 from ...ports.wire import Failure
 
 __all__ = ["ErrorRegistry"]
@@ -53,10 +54,7 @@ class ErrorRegistry:
         given: object = cls
         if not (isinstance(given, type) and issubclass(given, Exception)):
             raise InvalidConfiguration(f"a declared error must be a subclass of Exception, not {cls!r}")
-        if not 400 <= status <= 599:
-            raise InvalidConfiguration(
-                f"the status of {cls.__name__} must be between 400 and 599, not {status}"
-            )
+        Range(400, 599).whole(f"the status of {cls.__name__}", status)
         name = name or cls.__name__
         if name in self._by_name or name in _BUILT_IN or name == RemoteError.code:
             raise InvalidConfiguration(f"an error called {name!r} is declared already")

@@ -4,49 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
-from ...errors import CoterieError, InvalidConfiguration, ProtocolError
+from ...errors import CoterieError, ProtocolError
+from ...ports.ranges import Count, Range, Timeout, check_fields
 
 __all__ = ["CallLimits", "Connection"]
-
-_MOST = {"max_in_flight": 1 << 20, "credit_items": 1 << 16}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CallLimits:
     """The bounds of calls. Validated on construction."""
 
-    connect_timeout_s: float = 3.0
+    connect_timeout_s: Timeout = 3.0
     """How long it may take to connect, and until the other end has answered."""
-    max_body_bytes: int = 16 * 1024 * 1024
+    max_body_bytes: Annotated[int, Range(1024, 1 << 30)] = 16 * 1024 * 1024
     """The limit of the arguments of a call, of a result, and of an item."""
-    max_in_flight: int = 4096
+    max_in_flight: Annotated[int, Range(1, 1 << 20)] = 4096
     """How many calls one connection may have under way; more are refused."""
-    credit_items: int = 64
+    credit_items: Annotated[int, Range(1, 1 << 16)] = 64
     """How many items of a stream may be under way before the reader must have taken some."""
-    max_unread_bytes: int = 256 * 1024 * 1024
+    max_unread_bytes: Count = 256 * 1024 * 1024
     """How much may wait for a caller to read it. A reply beyond that is dropped, and the caller told so."""
 
     def __post_init__(self) -> None:
-        if not 1024 <= self.max_body_bytes <= 1 << 30:
-            raise InvalidConfiguration(
-                f"max_body_bytes must be between 1024 and 2**30, not {self.max_body_bytes}"
-            )
-        self._check_numbers(_MOST)
-        self._check_seconds("connect_timeout_s")
-
-    def _check_numbers(self, most: dict[str, int]) -> None:
-        for name, limit in most.items():
-            if not 1 <= getattr(self, name) <= limit:
-                raise InvalidConfiguration(f"{name} must be between 1 and {limit}, not {getattr(self, name)}")
-
-    def _check_seconds(self, *names: str) -> None:
-        for name in names:
-            if not 0 < getattr(self, name) <= 3600:
-                raise InvalidConfiguration(
-                    f"{name} must be above 0 and at most 3600, not {getattr(self, name)}"
-                )
+        check_fields(self)
 
 
 class Connection:

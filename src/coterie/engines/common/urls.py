@@ -4,21 +4,64 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Collection
-from typing import Protocol, Self, TypeVar
-from urllib.parse import SplitResult, parse_qsl, urlsplit
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Protocol, Self, TypeVar
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import RotatingUrl
+from ...ports.ranges import Form, check_fields, check_known, fields_of
 
 __all__ = [
+    "CERTIFICATES",
+    "ClientConfig",
+    "Prefix",
+    "as_fields",
     "latest_url",
+    "login_of",
     "options_of",
+    "servers_of",
     "split_url",
     "tls_context",
     "validate_certificates",
     "with_latest_login",
 ]
+
+CERTIFICATES = ("ca_file", "cert_file", "key_file")
+"""The options of a URL that name files for TLS."""
+
+Prefix = Annotated[str, Form(r"[A-Za-z0-9-]{1,32}", "up to 32 letters, digits and dashes")]
+
+_SERVER = re.compile(r"(?:\[[0-9a-fA-F:.]+\]|[^\[\]:,/@\s]+)(:[1-9][0-9]{0,4})?")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientConfig:
+    """The login and the certificates of an engine's client. Validated on construction."""
+
+    user: str = ""
+    password: str = field(default="", repr=False)
+    tls: bool = False
+    ca_file: str = ""
+    """The certificates to verify the servers with; those of the machine when empty."""
+    cert_file: str = ""
+    """The client's certificate, with `key_file`, for servers that ask for one."""
+    key_file: str = ""
+    max_waiting: int = 65_536
+    """How many operations may be under way or wait to be sent; more are refused."""
+    url: str = field(default="", repr=False, compare=False)
+    """What `from_url` was given."""
+
+    def __post_init__(self) -> None:
+        check_fields(self)
+        validate_certificates(
+            tls=self.tls, ca_file=self.ca_file, cert_file=self.cert_file, key_file=self.key_file
+        )
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Return what the client verifies the servers with; None without TLS."""
+        return tls_context(self.ca_file, self.cert_file, self.key_file) if self.tls else None
 
 
 class _Config(Protocol):
@@ -67,15 +110,39 @@ def _unreadable() -> InvalidConfiguration:
     )
 
 
+def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
+    """Return `host:port` of each server that a URL lists, where `port` is the default."""
+    servers = []
+    for server in parts.netloc.rpartition("@")[2].split(","):
+        if not (found := _SERVER.fullmatch(server)):
+            problem = f"{server!r} is not the address of a server" if server else "the URL names no server"
+            raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
+        servers.append(server if found[1] else f"{server}:{port}")
+    return tuple(servers)
+
+
+def login_of(parts: SplitResult) -> dict[str, Any]:
+    """Return the `user` and the `password` of a URL."""
+    return {"user": unquote(parts.username or ""), "password": unquote(parts.password or "")}
+
+
 def options_of(parts: SplitResult, known: Collection[str]) -> dict[str, str]:
     """Return the options in a URL's query. Raises `InvalidConfiguration` for one that is not `known`."""
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if unknown := sorted(options.keys() - set(known)):
-        raise InvalidConfiguration(
-            f"the URL has an unknown option: {', '.join(unknown)}",
-            hint=f"there are: {', '.join(sorted(known))}",
-        )
+    for name in options:
+        check_known(name, sorted(known), f"the URL has an unknown option: {name}")
     return options
+
+
+def as_fields(config: type, options: Mapping[str, str]) -> dict[str, Any]:
+    """Return the options of a URL as checked arguments of the class `config`."""
+    arguments = {}
+    for option, text in options.items():
+        name = "operation_timeout_s" if option == "timeout_s" else option
+        declared = fields_of(config)[name]
+        arguments[name] = declared.parse(option, text)
+        declared.check(option, arguments[name])
+    return arguments
 
 
 def validate_certificates(*, tls: bool, ca_file: str, cert_file: str, key_file: str) -> None:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
+from typing import Annotated
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
-from ..common.urls import split_url
+from ...ports.ranges import Form, Timeout, check_fields
+from ..common.urls import as_fields, split_url
 
 __all__ = ["PostgresConfig"]
 
 _SCHEMES = {"postgres", "postgresql"}
 _OWN = {"schema", "timeout_s", "poll_s", "prepared"}
-_SCHEMA = re.compile(r"[a-z_][a-z0-9_]{0,62}")
-_SWITCH = {"on": True, "off": False}
+_Schema = Annotated[str, Form(r"[a-z_][a-z0-9_]{0,62}", "a name of lower-case letters, digits and _")]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -24,11 +24,11 @@ class PostgresConfig:
 
     dsn: str = field(repr=False)
     """The URL for asyncpg: credentials, hosts, database, and options such as `sslmode` and `sslrootcert`."""
-    schema: str = "coterie"
+    schema: _Schema = "coterie"
     """The schema with the engine's tables and functions, which creates it if there is none."""
-    operation_timeout_s: float = 10.0
+    operation_timeout_s: Timeout = 10.0
     """How long a call is tried, on one connection after another, before it fails."""
-    poll_s: float = 0.02
+    poll_s: Timeout = 0.02
     """How often the engine looks for changes of other clients while a watch or a reader waits for some."""
     prepared: bool = True
     """Whether statements stay prepared. Must be off behind a pooler in transaction mode."""
@@ -42,15 +42,7 @@ class PostgresConfig:
     """What `from_url` was given."""
 
     def __post_init__(self) -> None:
-        if not _SCHEMA.fullmatch(self.schema):
-            raise InvalidConfiguration(
-                f"{self.schema!r} cannot name a schema", hint="use lower-case letters, digits and _"
-            )
-        for name in ("operation_timeout_s", "poll_s"):
-            if not 0 < getattr(self, name) <= 3600:
-                raise InvalidConfiguration(
-                    f"{name} must be above 0 and at most 3600, not {getattr(self, name)}"
-                )
+        check_fields(self)
 
     @classmethod
     def from_url(cls, url: str) -> PostgresConfig:
@@ -69,21 +61,7 @@ class PostgresConfig:
         own = {name: value for name, value in query if name in _OWN}
         rest = urlencode([(name, value) for name, value in query if name not in _OWN])
         dsn = urlunsplit(("postgresql", parts.netloc, parts.path, rest, ""))
-        if own.setdefault("prepared", "on") not in _SWITCH:
-            raise InvalidConfiguration(f"prepared must be on or off, not {own['prepared']!r}")
-        try:
-            return cls(
-                url=url,
-                dsn=dsn,
-                schema=own.get("schema", "coterie"),
-                operation_timeout_s=float(own.get("timeout_s", 10.0)),
-                poll_s=float(own.get("poll_s", 0.02)),
-                prepared=_SWITCH[own["prepared"]],
-            )
-        except ValueError as error:
-            if isinstance(error, InvalidConfiguration):
-                raise
-            raise InvalidConfiguration(f"timeout_s and poll_s are seconds: {error}") from None
+        return cls(url=url, dsn=dsn, **as_fields(cls, own))
 
     @property
     def address(self) -> str:

@@ -11,7 +11,6 @@ from ...ports.background import Background
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.usage import Usage
-from ..common.urls import tls_context
 from .client import Client
 from .config import RedisConfig
 from .follower import Follower
@@ -46,8 +45,7 @@ class RedisEngine:
     @classmethod
     async def open(cls, config: RedisConfig, entropy: Entropy) -> RedisEngine:
         """Connect, look at the server's settings, and return the engine; raises as `open_engine` does."""
-        if config.tls:
-            tls_context(config.ca_file, config.cert_file, config.key_file)  # Raises if one cannot be read.
+        config.tls_context()  # Raises if a certificate cannot be read.
         inspector = Inspector(config)
         client = Client(config, inspector.inspect, entropy)
         try:

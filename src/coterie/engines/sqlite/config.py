@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from urllib.parse import parse_qsl, unquote
+from typing import Literal
+from urllib.parse import unquote
 
 import msgspec
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
-from ..common.urls import split_url
+from ...ports.ranges import check_fields
+from ..common.urls import as_fields, options_of, split_url
 
 __all__ = ["SqliteConfig"]
 
@@ -18,7 +20,7 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Where the file is, and the bounds that the engine keeps. Validated on construction."""
 
     path: Path
-    synchronous: str = "full"
+    synchronous: Literal["full", "normal"] = "full"
     """`full` syncs each commit to the disk; `normal` loses the last ones when the power fails."""
     operation_timeout_s: float = 5.0
     """How long a process waits for another one to write before the outcome is unknown.
@@ -35,8 +37,7 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How long the results for a process that disconnected are kept, in case it comes back."""
 
     def __post_init__(self) -> None:
-        if self.synchronous not in {"full", "normal"}:
-            raise InvalidConfiguration(f"synchronous must be full or normal, not {self.synchronous!r}")
+        check_fields(self)
 
     @classmethod
     def from_url(cls, url: str) -> SqliteConfig:
@@ -46,6 +47,7 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
         if (
             parts.scheme != "sqlite"
             or parts.netloc
+            or parts.fragment
             or not path.startswith("/")
             or len(path) < 2
             or "\0" in path
@@ -59,11 +61,5 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
                 f"{mask_url(url)!r} would be a database of one connection, and lost with it",
                 hint="use the engine memory: for data that may be lost",
             )
-        options = dict(parse_qsl(parts.query, keep_blank_values=True))
-        synchronous = options.pop("synchronous", "full").lower()
-        if options or parts.fragment:
-            unknown = ", ".join(options) or parts.fragment
-            raise InvalidConfiguration(
-                f"{mask_url(url)!r} has an unknown option: {unknown}", hint="there is: synchronous"
-            )
-        return cls(path=Path(path[1:]), synchronous=synchronous)
+        options = {name: text.lower() for name, text in options_of(parts, ["synchronous"]).items()}
+        return cls(path=Path(path[1:]), **as_fields(cls, options))

@@ -5,16 +5,16 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Annotated
 
 import msgspec
 
 from ...errors import InvalidConfiguration
+from ...ports.ranges import Range, Timeout, check_fields
 from ...ports.tls import Credentials
 from ..common.connection import CallLimits
 
 __all__ = ["Address", "WireConfig"]
-
-_MOST = {"max_connections": 1 << 20, "max_handshakes": 1 << 20}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -29,26 +29,22 @@ class WireConfig(CallLimits):
     """For mutual TLS. It is used on all connections, except on local ones if there is a `cluster_key`."""
     mesh: bool = False
     """Whether proxies encrypt and authenticate the traffic, so that the key alone suffices between hosts."""
-    max_connections: int = 1024
+    max_connections: Annotated[int, Range(1, 1 << 20)] = 1024
     """How many connections a listener has at most; more are refused."""
-    max_handshakes: int = 128
+    max_handshakes: Annotated[int, Range(1, 1 << 20)] = 128
     """How many connections from one host may be in their handshake at once."""
-    hello_timeout_s: float = 3.0
-    keepalive_s: float = 5.0
+    hello_timeout_s: Timeout = 3.0
+    keepalive_s: Timeout = 5.0
     """A peer that was silent for so long is pinged, and dropped if it stays silent as long again."""
-    stall_s: float = 20.0
+    stall_s: Timeout = 20.0
     """A peer that does not read what it is sent is dropped after so long."""
-    longest_backoff_s: float = 1.0
+    longest_backoff_s: Timeout = 1.0
     """The longest wait before a connection that failed is tried again."""
-    write_buffer_bytes: int = 1024 * 1024
+    write_buffer_bytes: Annotated[int, Range(1, "max_unread_bytes")] = 1024 * 1024
     """How much may wait to be written before the writer waits, and nothing more is read from the peer."""
 
     def __post_init__(self) -> None:
-        CallLimits.__post_init__(self)
-        self._check_numbers(_MOST)
-        self._check_seconds("hello_timeout_s", "keepalive_s", "stall_s", "longest_backoff_s")
-        if not 1 <= self.write_buffer_bytes <= self.max_unread_bytes:
-            raise InvalidConfiguration("write_buffer_bytes must be at least 1 and at most max_unread_bytes")
+        check_fields(self)
         if self.cluster_key and len(self.cluster_key) < 16:
             raise InvalidConfiguration("cluster_key must have at least 16 characters")
 

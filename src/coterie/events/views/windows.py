@@ -9,9 +9,10 @@ import math
 from collections.abc import Collection
 from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from ...errors import InvalidArgument, InvalidConfiguration
+from ...errors import InvalidArgument
+from ...ports.ranges import Range, check_fields
 
 __all__ = ["Activity", "LateEvent", "Sliding", "Tumbling", "Window", "timestamp"]
 
@@ -36,18 +37,16 @@ class Activity(NamedTuple):
 class Window:
     """What all windows have in common. Raises `InvalidConfiguration` for a duration that is out of range."""
 
-    seconds: float
+    seconds: Annotated[float, Range(1, _MAX_S, unit="seconds")]
     """The length of a window."""
     _: KW_ONLY
-    late_s: float = 5.0
+    late_s: Annotated[float, Range(0, _MAX_S)] = 5.0
     """How far out of order events may arrive. Windows stay open that much longer."""
-    idle_s: float = 10.0
+    idle_s: Annotated[float, Range(0, _MAX_S)] = 10.0
     """How long a partition without events holds the watermark back."""
 
     def __post_init__(self) -> None:
-        _check_seconds("seconds", self.seconds, least=1)
-        _check_seconds("late_s", self.late_s)
-        _check_seconds("idle_s", self.idle_s)
+        check_fields(self, "a window")
 
     def watermark(self, partitions: Collection[Activity]) -> float:
         """Return the event time before which no more events are expected.
@@ -67,12 +66,8 @@ class Tumbling(Window):
     """Back-to-back windows of `seconds` each, aligned to 1970 in UTC: `Tumbling(60)` is each minute."""
 
     _: KW_ONLY
-    keep_s: float = 7 * 86400.0
+    keep_s: Annotated[float, Range(0, _MAX_S)] = 7 * 86400.0
     """How long the result of a window stays in the map after the window has ended, in event time."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        _check_seconds("keep_s", self.keep_s)
 
     def start(self, time: float) -> float:
         """Return when the window that contains `time` starts. Both are in seconds since 1970."""
@@ -88,13 +83,8 @@ class Sliding(Window):
     """A window that moves with the events: it holds those that are less than `seconds` apart."""
 
     _: KW_ONLY
-    most: int = 1000
+    most: Annotated[int, Range(1, _MAX_EVENTS, unit="events")] = 1000
     """How many events are buffered for one key."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if type(self.most) is not int or not 1 <= self.most <= _MAX_EVENTS:
-            raise InvalidConfiguration(f"a window holds 1 to {_MAX_EVENTS} events, not most={self.most!r}")
 
 
 def timestamp(time: object) -> float:
@@ -105,10 +95,3 @@ def timestamp(time: object) -> float:
             hint="datetime.now(UTC) is one",
         )
     return time.timestamp()
-
-
-def _check_seconds(name: str, value: object, least: float = 0) -> None:
-    if not isinstance(value, int | float) or not least <= value <= _MAX_S:
-        raise InvalidConfiguration(
-            f"{name} of a window must be a number from {least} s to 10 years, not {value!r}"
-        )

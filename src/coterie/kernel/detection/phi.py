@@ -10,10 +10,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from statistics import NormalDist
+from typing import Annotated
 
 import msgspec
 
-from ...errors import InvalidConfiguration
+from ...ports.ranges import Range, check_fields
 
 __all__ = ["PhiAccrual", "PhiConfig", "deviations_of"]
 
@@ -24,22 +25,17 @@ _FAR = 20.0
 class PhiConfig(msgspec.Struct, frozen=True, kw_only=True):
     """What to expect of heartbeats before the first one, and how much of the past counts."""
 
-    expected_s: float = 0.5
+    expected_s: Annotated[float, Range(above=0, below="longest_s")] = 0.5
     """How often a heartbeat is sent."""
-    window: int = 64
+    window: Annotated[int, Range(2, 10_000)] = 64
     """How many of the last heartbeats count."""
-    least_deviation_s: float = 0.1
+    least_deviation_s: Annotated[float, Range(above=0)] = 0.1
     """The least standard deviation to assume, for pauses of the event loop and of the garbage collector."""
-    longest_s: float = 4.0
+    longest_s: Annotated[float, Range(above=0, most=math.inf)] = 4.0
     """A longer silence was an outage. It does not count, or the next outage would look normal."""
 
     def __post_init__(self) -> None:
-        if not (0 < self.expected_s < self.longest_s and self.least_deviation_s > 0):
-            raise InvalidConfiguration(
-                f"0 < expected_s < longest_s and least_deviation_s > 0 must hold: not {self}"
-            )
-        if not 2 <= self.window <= 10_000:
-            raise InvalidConfiguration(f"window must be from 2 to 10,000, not {self.window}")
+        check_fields(self)
 
 
 class PhiAccrual:

@@ -20,6 +20,7 @@ from ...kernel import Attempts, follow
 from ...kernel.names import quoted
 from ...ports.codec import Codec, UnknownFields, codec_for, type_name
 from ...ports.context import current, note_failure
+from ...ports.ranges import Range
 from ...ports.store import Batch, Check, Commit, Entry, Put, Store, version_of
 from .coordination import Coordination, bound
 from .names import checked_name
@@ -116,8 +117,7 @@ class Settings(Generic[M]):
         validate: Callable[[M], None] | None = None,
         keep: int = 50,
     ) -> None:
-        if not 1 <= keep <= 1000:
-            raise InvalidConfiguration(f"keep must be between 1 and 1,000 versions, not {keep}")
+        Range(1, 1000, unit="versions").whole("keep", keep)
         self.name: str = checked_name("a configuration", model.__name__ if name is None else name)
         self.model: type[M] = model
         self._validate = validate

@@ -21,6 +21,7 @@ from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.codec import EncryptionKeys
 from ...ports.context import bound, current
+from ...ports.ranges import Range
 from ..crdt import Delta, Dot, Entries, Kind, Mergeable, delete, is_absent, kind_of
 from ..strong.maps import Item, MapChange
 from ..strong.transactions import in_transaction
@@ -65,10 +66,7 @@ class MergedMap(Generic[M]):
             raise InvalidConfiguration(
                 f"the consistency of the map {name!r} must be strong, eventual or causal, not {consistency!r}"
             )
-        if type(replicas) is not int or not 0 <= replicas <= 1000:
-            raise InvalidConfiguration(
-                f"replicas must be from 1 to 1000, or 0 for every node, not {replicas!r}"
-            )
+        Range(1, 1000, or_zero=True).whole(f"replicas of the map {name!r}", replicas)
         if replicas and consistency == "causal":
             raise InvalidConfiguration(
                 f"the causal map {name!r} must be on every node", hint="remove replicas="

@@ -6,15 +6,14 @@ the bound does not depend on it: a read from the Store is used only for `max_sta
 
 from __future__ import annotations
 
-import math
 from collections import OrderedDict
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar, overload
 
-from ...errors import InvalidConfiguration
 from ...kernel.reading import follow
 from ...ports.context import current
+from ...ports.ranges import Count, Range, check_fields
 from ...ports.store import Batch, Entry, version_of
 from .catalog import Catalog
 from .deadlines import deadline_of
@@ -39,15 +38,13 @@ class MapCache(Generic[V]):
     """
 
     mapping: StrongMap[V]
-    max_staleness_s: float
-    max_entries: int
-    max_bytes: int
+    max_staleness_s: Annotated[float, Range(above=0)]
+    max_entries: Count
+    max_bytes: Count
     watch: bool
 
     def __post_init__(self) -> None:
-        for name in ("max_staleness_s", "max_entries", "max_bytes"):
-            if type(limit := getattr(self, name)) not in {int, float} or not 0 < limit < math.inf:
-                raise InvalidConfiguration(f"{name} must be a finite number above 0, not {limit!r}")
+        check_fields(self)
 
     @overload
     async def get(self, key: str) -> V | None: ...

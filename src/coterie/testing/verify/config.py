@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Annotated
 
 from ...errors import InvalidArgument
+from ...ports.ranges import DAY_S, Range, check_fields
 from .plan import CLASSES, DEFAULT_CLASSES
 from .workloads import DEFAULT_WORKLOADS, WORKLOADS
 
@@ -23,15 +25,15 @@ class VerifyConfig:
     """A workload that the engine does not support is left out."""
     faults: tuple[str, ...] = DEFAULT_CLASSES
     """A class of faults that cannot be done to the engine is left out."""
-    time_s: float = 60.0
+    time_s: Annotated[float, Range(1, DAY_S, error=InvalidArgument)] = 60.0
     """How long clients work and faults happen. Starting, healing and the last reads come on top."""
-    clients: int = 8
-    rate_per_s: float = 10.0
+    clients: Annotated[int, Range(1, 64, error=InvalidArgument)] = 8
+    rate_per_s: Annotated[float, Range(0.1, 1000, error=InvalidArgument)] = 10.0
     """How many actions each client of each workload begins in a second, at most."""
     seed: int = 0
     settings: Mapping[str, str] = field(default_factory=dict)
     """Settings of the engine, by its own names."""
-    recovery_s: float = 30.0
+    recovery_s: Annotated[float, Range(above=0, error=InvalidArgument)] = 30.0
     """How long each client has to succeed again after the last fault."""
 
     def __post_init__(self) -> None:
@@ -41,14 +43,7 @@ class VerifyConfig:
         if not self.workloads:
             raise InvalidArgument("no workload is asked for", hint=f"there are {', '.join(WORKLOADS)}")
         _known(self.faults, CLASSES, "class of faults")
-        if not 1 <= self.time_s <= 86_400:
-            raise InvalidArgument(f"time_s is from 1 to 86,400, not {self.time_s:g}")
-        if not 1 <= self.clients <= 64:
-            raise InvalidArgument(f"clients is from 1 to 64, not {self.clients}")
-        if not 0.1 <= self.rate_per_s <= 1000:
-            raise InvalidArgument(f"rate_per_s is from 0.1 to 1,000, not {self.rate_per_s:g}")
-        if self.recovery_s <= 0:
-            raise InvalidArgument(f"recovery_s is above 0, not {self.recovery_s:g}")
+        check_fields(self)
 
 
 def _known(names: tuple[str, ...], known: Mapping[str, object], what: str) -> None:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import dis
 import inspect
-import math
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict, TypeVar
 
 import msgspec
 
@@ -21,6 +20,7 @@ from ...kernel.rules import Who
 from ...kernel.tenancy import tenant_of, tenant_prefix
 from ...ports import Durability
 from ...ports.codec import EncryptionKeys, type_name
+from ...ports.ranges import Count, Range, check_known, fields_of
 from ...state.strong import StrongMap
 from .actor import Actor
 from .records import ActorKeys, Moved
@@ -42,15 +42,15 @@ class ActorOptions(TypedDict, total=False):
 
     name: str
     """The name of its service and its map; by default, that of the class."""
-    idle_s: float
+    idle_s: Annotated[float, Range(above=0)]
     """An actor leaves memory after this long without a call or a reminder. Default: 60."""
-    mailbox: int
+    mailbox: Count
     """How many unanswered messages one actor accepts. Further ones get `Overloaded`. Default: 1,000."""
-    max_active: int
+    max_active: Count
     """How many actors of this type a node keeps in memory. Default: 100,000."""
-    reminder_timeout_s: float
+    reminder_timeout_s: Annotated[float, Range(above=0)]
     """How long a reminder or a timer may take. Default: 60."""
-    recovery_attempts: int
+    recovery_attempts: Count
     """How often the actor tries to finish a message that was interrupted after an effect. Default: 20."""
     policy: Policy
     """As for a service."""
@@ -212,15 +212,10 @@ def _positional(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _check_options(options: ActorOptions) -> None:
-    known = ActorOptions.__annotations__
+    known = fields_of(ActorOptions)
     for name, value in options.items():
-        if name not in known:
-            raise InvalidConfiguration(
-                f"@app.actor has no option {name!r}", hint=f"it has: {', '.join(known)}"
-            )
-        is_limit = name in {"idle_s", "mailbox", "max_active", "reminder_timeout_s", "recovery_attempts"}
-        if is_limit and not (isinstance(value, int | float) and 0 < value < math.inf):
-            raise InvalidConfiguration(f"{name} of an actor must be a number above 0, not {value!r}")
+        check_known(name, known, f"@app.actor has no option {name!r}")
+        known[name].check(f"{name} of an actor", value)
 
 
 def _state_type(cls: Any) -> Any:

@@ -20,11 +20,12 @@ import calendar
 import math
 from datetime import datetime, timedelta, tzinfo
 from functools import lru_cache
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 
 from ...errors import InvalidConfiguration
+from ...ports.ranges import DAY_S, Range, check_fields
 
 __all__ = ["LAST", "Cron", "Every", "Schedule", "due"]
 
@@ -57,11 +58,10 @@ class Schedule(Protocol):
 class Every(msgspec.Struct, frozen=True):
     """The multiples of `seconds` since 1970, so that all nodes mean the same moments."""
 
-    seconds: float
+    seconds: Annotated[float, Range(0.05, 366 * DAY_S, unit="seconds")]
 
     def __post_init__(self) -> None:
-        if not 0.05 <= self.seconds <= 86400 * 366:
-            raise InvalidConfiguration(f"every(...) takes 0.05 seconds to 366 days, not {self.seconds!r}")
+        check_fields(self, "every(...)")
 
     def next_after(self, at: float) -> float:
         # Whole microseconds: a quotient of floats is too coarse for the times of this century.

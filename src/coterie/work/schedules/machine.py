@@ -17,13 +17,14 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable, Set
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from ...errors import DeadlineExceeded, InvalidConfiguration, Overloaded, RateLimited, Unavailable
+from ...errors import DeadlineExceeded, Overloaded, RateLimited, Unavailable
 from ...ports.background import backoff_s
 from ...ports.codec import record_decoder
+from ...ports.ranges import DAY_S, Range, check_fields
 from ...ports.store import ABSENT, Batch
 from .cron import Schedule, due
 
@@ -82,7 +83,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: float = 0.0
     attempt: int = 1
     """Greater than 1 if nodes have died while they ran it."""
-    tries: int = 1
+    tries: Annotated[int, Range(1, 1000)] = 1
     """How often the last node has run it: more than once if it failed for a passing reason."""
     count: int = 1
     """How many ticks this stands for; more than one only if they were missed."""
@@ -147,26 +148,14 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """A tick that is due while another run is under way: `skip` it, `queue` it, or `allow` both at once."""
     crashed: Crashed = "again"
     """A run whose node died: run it `again` on another node, or `leave` it."""
-    grace_s: float = 60.0
+    grace_s: Annotated[float, Range(0, 366 * DAY_S)] = 60.0
     """A tick that is late by more than this is missed."""
     tries: int = 10
     """How often a run is tried that fails for a passing reason, such as an engine that changes its leader.
     The pauses between tries double from 1 s up to a minute, so that ten take about five minutes."""
 
     def __post_init__(self) -> None:
-        for name, allowed in (
-            ("missed", ("skip", "latest", "all")),
-            ("overlap", ("skip", "queue", "allow")),
-            ("crashed", ("again", "leave")),
-        ):
-            if getattr(self, name) not in allowed:
-                raise InvalidConfiguration(
-                    f"{name} is one of {', '.join(allowed)}, not {getattr(self, name)!r}"
-                )
-        if not 0 <= self.grace_s <= 86400 * 366:
-            raise InvalidConfiguration(f"grace_s must be between 0 and 366 days, not {self.grace_s}")
-        if not 1 <= self.tries <= 1000:
-            raise InvalidConfiguration(f"tries must be between 1 and 1,000, not {self.tries}")
+        check_fields(self)
 
     def pause_s(self, error: BaseException, tries: int) -> float | None:
         """Return how long to wait after a run has failed `tries` times; None if it has failed for good."""

@@ -12,6 +12,7 @@ import msgspec
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel import checked_function, checked_name
 from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
+from ...ports.ranges import Range
 from .body import Stuck
 from .options import OPTIONS
 from .queues import Queue
@@ -37,10 +38,7 @@ class WorkflowDefinition(Generic[P, R]):
         per_tenant: bool = False,
         queue: Queue | None = None,
     ) -> None:
-        if type(version) is not int or not 1 <= version <= 1_000_000:
-            raise InvalidConfiguration(
-                f"the version of the workflow {name} must be 1 or more, not {version!r}"
-            )
+        Range(1, 1_000_000).whole(f"the version of the workflow {name}", version)
         if isinstance(patches, str):
             raise InvalidConfiguration(f"patches must be a tuple of names: ({patches!r},)")
         self.base: str = checked_name("a workflow", name)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ...calls.resilience import Rate
-from ...errors import InvalidConfiguration
 from ...kernel import checked_name
+from ...ports.ranges import Range
 
 __all__ = ["HIGHEST", "Queue"]
 
@@ -24,17 +24,12 @@ class Queue:
         self, name: str, concurrency: int = 1000, per_key: int | None = None, per_s: float | None = None
     ) -> None:
         self.name: str = checked_name("a queue", name)
-        for what, places in (("concurrency", concurrency), ("per_key", per_key)):
-            if places is not None and (type(places) is not int or not 1 <= places <= _MAX_PLACES):
-                raise InvalidConfiguration(
-                    f"{what} is how many runs the queue {name!r} allows at once: "
-                    f"1 to {_MAX_PLACES}, not {places!r}"
-                )
-        if per_s is not None and not 1e-5 <= per_s <= 1e5:
-            raise InvalidConfiguration(
-                f"per_s is how many runs the queue {name!r} starts per second, and cannot be {per_s!r}",
-                hint="one per minute: per_s=1 / 60",
-            )
+        places, of = Range(1, _MAX_PLACES, unit="runs at once"), f"of the queue {name!r}"
+        places.whole(f"concurrency {of}", concurrency)
+        if per_key is not None:
+            places.whole(f"per_key {of}", per_key)
+        if per_s is not None:
+            Range(1e-5, 1e5, unit="starts per second").number(f"per_s {of}", per_s)
         self.concurrency: int = concurrency
         self.per_key: int | None = per_key
         self.rate: Rate | None = None if per_s is None else Rate(rate=per_s, burst=max(1, round(per_s)))

@@ -44,12 +44,12 @@ def test_a_url_is_read() -> None:
 @pytest.mark.parametrize(
     ("url", "complaint"),
     [
-        ("kafka://", "names no broker"),
+        ("kafka://", "names no server"),
         ("kafka://one/topic", "not a Kafka URL"),
         ("kafka://one?replicas=x", "replicas must be"),
-        ("kafka://one?sync=maybe", "sync must be yes or no"),
-        ("kafka://one?mechanism=GSSAPI", "mechanism must be one of PLAIN"),
-        ("kafka://one?prefix=a.b", "the prefix must be"),
+        ("kafka://one?sync=maybe", "sync must be on, off, yes or no"),
+        ("kafka://one?mechanism=GSSAPI", "mechanism must be PLAIN"),
+        ("kafka://one?prefix=a.b", "prefix must be"),
         ("kafka://one?ca_file=ca.pem", "without TLS"),
     ],
 )

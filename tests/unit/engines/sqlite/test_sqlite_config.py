@@ -46,8 +46,8 @@ def test_a_url_names_a_file(url: str, path: str, synchronous: str) -> None:
         ("sqlite:///a%00.db", "write sqlite:///relative"),
         ("other:///a.db", "write sqlite:///relative"),
         ("sqlite:///:memory:", "use the engine memory:"),
-        ("sqlite:///a.db?journal=off", "there is: synchronous"),
-        ("sqlite:///a.db#part", "there is: synchronous"),
+        ("sqlite:///a.db?journal=off", "there are: synchronous"),
+        ("sqlite:///a.db#part", "names no SQLite file"),
         ("sqlite:///a.db?synchronous=off", "synchronous must be full or normal, not 'off'"),
     ],
 )
