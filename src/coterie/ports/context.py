@@ -84,9 +84,6 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     callers: tuple[str, ...] = ()
     """The turns of actors that wait for this call, outermost first."""
 
-    wants_causal: bool = False
-    """Whether the answer should carry the causal context back. Older nodes do not pass this field on."""
-
 
 class Call(msgspec.Struct, eq=False):
     """The call that the running code serves, or the root call of a node or of a connection.

@@ -10,7 +10,6 @@ from typing import Any
 
 import guarded_shop
 import httpx
-import msgspec
 import pytest
 from guarded_shop import bearer, served
 
@@ -19,19 +18,13 @@ from coterie import (
     App,
     PermissionDenied,
     Principal,
-    Unavailable,
     acting_as,
     allow,
     as_tenant,
     principal,
-    step,
 )
-from coterie.errors import InvalidArgument
-from coterie.kernel.membership import Member, block
 from coterie.node import Node, NodeConfig
 from coterie.node.mount import asgi
-from coterie.ports.context import current
-from coterie.ports.store import Commit, Put
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.credentials import write_private
 from coterie.testing import Cluster
@@ -143,34 +136,6 @@ async def test_a_revocation_ends_streams_and_tickets(kind: Any) -> None:
             assert (await web.get(with_ticket)).status_code == 401
 
 
-async def test_calls_for_a_principal_avoid_older_nodes(tmp_path: Path) -> None:
-    app, engine = App("notes"), f"sqlite:///{tmp_path}/notes.db"
-
-    @app.service
-    class Notes:
-        async def where(self) -> str:
-            return current().node
-
-    async def start(name: str) -> None:
-        node = Node(app, NodeConfig(engine=engine, http="off", name=name, lease_s=60))
-        await asyncio.create_task(node.start())
-        stack.push_async_callback(node.close)
-
-    notes = app.client(Notes)
-    async with AsyncExitStack() as stack:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(block, "Member", lambda principals, **older: Member(**older))
-            await start("old")
-        async with app.connect(engine):
-            assert await notes.where() == "old"
-            with acting_as(ADA), pytest.raises(Unavailable, match="without permissions"):
-                await notes.where()
-        await start("new")
-        async with app.connect(engine):
-            with acting_as(ADA):
-                assert set(await asyncio.gather(*(notes.where() for _ in range(20)))) == {"new"}
-
-
 async def test_a_404_names_methods_only_to_those_who_may_see_the_index() -> None:
     async with served(api_keys=True) as (node, web):
         for role in ("clerk", "coterie-viewer"):
@@ -178,27 +143,3 @@ async def test_a_404_names_methods_only_to_those_who_may_see_the_index() -> None
             for path in ("/Shop/x", "/Shop/privat", "/Shp/privat"):
                 reply = await web.post(path, headers=bearer(key))
                 assert (reply.status_code, "private" in reply.text) == (404, role != "clerk")
-
-
-async def test_an_older_node_neither_takes_a_user_s_run_nor_strips_its_principal(tmp_path: Path) -> None:
-    app, engine = App("notes"), f"sqlite:///{tmp_path}/notes.db"
-
-    async def name() -> str:
-        return str(principal())
-
-    @app.workflow(allow=ANYONE, patches=("own",))
-    async def report() -> str:
-        return await step(name)
-
-    async with app.connect(engine) as connection:
-        with acting_as(ADA):
-            run = await report.start()
-        store = connection.runtime.ports.store
-        (entry,) = (await store.scan("notes/workflow/run/")).entries
-        head = msgspec.msgpack.decode(entry.value)
-        with pytest.raises(InvalidArgument, match="patches"):  # An older node asks this first.
-            report.check(head["arguments"], head["patches"])
-        del head["principal"]  # What it does when it signals, cancels or retries one.
-        await store.commit(Commit((Put(entry.key, msgspec.msgpack.encode(head)),)))
-    async with Cluster(app, nodes=1, engine=engine, lease_s=60):
-        assert await run.result() == "user:ada"

@@ -32,10 +32,7 @@ from causal_sample import (
 
 from coterie import App, Register, idempotency_key
 from coterie.gateway import GatewayConfig, create_asgi
-from coterie.kernel.sessions.calls import SessionChannel
 from coterie.node import Node, NodeConfig
-from coterie.ports.context import Metadata
-from coterie.ports.wire import Handlers, Request
 from coterie.testing import Cluster
 from coterie.work.workflows import Runs
 
@@ -185,28 +182,6 @@ async def test_a_node_without_causal_maps_passes_the_session_on(split: Cluster) 
             await entrance.write("key")
         await entrance.write("without a session")
     await node.close()
-    assert await protects(split, session.seen)
-
-
-async def test_an_older_node_forwards_the_context_and_gets_a_plain_answer(split: Cluster) -> None:
-    wire = split.network.wire("old")
-
-    async def forward(request: Request) -> bytes:
-        assert request.metadata is not None
-        known = Metadata(*msgspec.structs.astuple(request.metadata)[:7])  # The fields of the last release.
-        channel = wire.connect(split.nodes[1].runtime.address)
-        reply = await channel.request(request.target, request.body, timeout_s=60, metadata=known)
-        return msgspec.msgpack.encode(msgspec.msgpack.decode(reply))
-
-    no_streams: Any = None
-    old = await wire.listen("memory:0", Handlers(request=forward, stream=no_streams))
-    async with at(split.nodes[0]) as session:
-        await write("key")
-    reply = await SessionChannel(wire.connect(old.address), session).request(
-        "Notes.token", b"\x90", timeout_s=60
-    )
-    await wire.close()
-    assert await protects(split, msgspec.msgpack.decode(reply))
     assert await protects(split, session.seen)
 
 

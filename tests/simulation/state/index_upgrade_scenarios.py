@@ -8,14 +8,11 @@ from collections import Counter
 from contextlib import suppress
 from typing import Any
 
-import msgspec
 import pytest
 from strong_map_scenarios import Program, Universe, row, runtime
 
 from coterie import AlreadyExists, Conflict, CoterieError, EncryptionKeys, Transaction, Unavailable, as_tenant
-from coterie.gateway.admin.indexes import drop_index, indexes
-from coterie.kernel.membership import Member
-from coterie.ports.store import Commit, Put
+from coterie.gateway.admin.indexes import drop_index
 
 
 async def old_caller(u: Universe) -> None:
@@ -60,19 +57,6 @@ async def delayed_write(u: Universe) -> None:
         await asyncio.sleep(10)
         assert await new.seats.get("y") == 15
         assert await new.find(1) == ["x", "y"]
-
-
-async def older_coterie(u: Universe) -> None:
-    """The backfill waits for a node whose version of Coterie ignores the layout."""
-    member = msgspec.msgpack.encode(Member(id="older", name="older", address=""))
-    await u.store.commit(Commit((Put("club/member/older", member),)))
-    async with u.caller(Program(row)) as new:
-        assert await new.find(1) == []
-        await asyncio.sleep(3)
-        assert [each.state for each in await indexes(runtime())] == ["waiting for older nodes"]
-        await u.store.commit(Commit((Put("club/map/seats/x", b"\x0f"),), ("club/member/older",)))
-        await new.index.wait_ready()
-        assert await new.find(1) == ["x"]
 
 
 async def unique_for_old_writers(u: Universe) -> None:

@@ -9,7 +9,6 @@ from index_upgrade_scenarios import (
     delayed_write,
     old_caller,
     old_handlers,
-    older_coterie,
     two_versions_in_a_storm,
     unique_for_old_writers,
 )
@@ -64,7 +63,6 @@ SLOW = pytest.mark.slow("src/coterie/state")
         old_caller,
         delayed_write,
         old_handlers,
-        older_coterie,
         unique_for_old_writers,
         existing_data,
         rotating_keys,
@@ -125,7 +123,6 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
         (wrong_clock_alone, ClusterClock._synchronize, "votes < self._votes", "False"),
         (wrong_clock_alone, Expiry.unexpired, "not self._clock.agreed", "False"),
         (wrong_clocks, ClusterClock._synchronize, "[:_VOTERS]", "[:0]"),
-        (older_coterie, IndexRecords._backfill, "self._catalog.has_unfenced_nodes()", "False"),
         (rolling_upgrade, Index.__init__, "fingerprint(function,", "fingerprint(None,"),
         (old_caller, ForeignIndexes.amend, "_markers(marked, commit, combined=True)", "()"),
         (existing_data, IndexRecords.update, "if not self._ready", "if False"),

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-import msgspec
 import pytest
 
 from coterie.calls.services import describe
@@ -18,7 +16,7 @@ from coterie.engines.memory.store import MemoryStore
 from coterie.errors import CoterieError, LeaseLost, Outcome, Unavailable
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Commit, Entry, Put
+from coterie.ports.store import Commit, Entry
 from coterie.ports.system import SystemClock, SystemEntropy
 
 
@@ -234,13 +232,3 @@ async def test_the_method_that_ran_is_named_whatever_the_key_looks_like(place: P
     place.failing = Unavailable("no answer", outcome=Outcome.UNKNOWN)
     with pytest.raises(Unavailable, match=r"^Bank\.charge has run"):
         await place.charge(place.ledger(), key="2026/11/21")
-
-
-async def test_a_reply_that_an_earlier_version_of_coterie_kept_is_the_reply(place: Place) -> None:
-    await place.charge(place.ledger())
-    (entry,) = (await place.store.scan("bank/reply/")).entries
-    of_positions = hashlib.blake2b(msgspec.msgpack.encode(("ada",)), digest_size=16).digest()
-    kept = [of_positions, *msgspec.msgpack.decode(entry.value)[1:]]
-    await place.store.commit(Commit((Put(entry.key, msgspec.msgpack.encode(kept)),)))
-    assert await place.charge(place.ledger()) == b"receipt 1"
-    assert place.runs == 1

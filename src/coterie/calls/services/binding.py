@@ -126,7 +126,7 @@ class ServiceBinding:
             self._remote.refresh(router, now)
         metadata = None if here.metadata is None else _outgoing(here)
         peer = None
-        if here.session is None and (metadata is None or not self._remote.too_old(metadata)):
+        if here.session is None:
             peer = router.only or router.choose(
                 (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
             )

@@ -336,7 +336,7 @@ class Dispatcher:
             raise self._unreadable(hosted, request.target, error) from error
         sent = request.metadata
         here = Call(self._node, self._bindings, request.deadline, sent)
-        if not self._inspects_all and (sent is None or not (sent.traceparent or sent.wants_causal)):
+        if not self._inspects_all and (sent is None or not (sent.traceparent or sent.causal)):
             return self.run(hosted, arguments, here, hosted.encode)
         work = self._spans.serve(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
         if self._in_session(here):
@@ -347,7 +347,7 @@ class Dispatcher:
 
     def _in_session(self, here: Call) -> bool:
         """A node without causal maps still passes on the session of its caller."""
-        return self._sessions or (here.metadata is not None and here.metadata.wants_causal)
+        return self._sessions or (here.metadata is not None and here.metadata.causal is not None)
 
     async def _answer_control(self, target: str, body: bytes) -> bytes:
         answer = await self._control.reply(target, body)

@@ -156,7 +156,6 @@ class Remote:
         self._channels = channels
         self._errors = errors
         self._entropy = entropy
-        self._too_old: tuple[str, ...] = ()
         self._time = asyncio.get_running_loop().time
 
     async def run(self, call: Pending) -> Any:
@@ -220,7 +219,7 @@ class Remote:
             return reply
 
         def hedge() -> Coroutine[Any, Any, Any] | None:
-            other = self._other(plan, peer, call.metadata)
+            other = self._other(plan, peer)
             if other is None:
                 return None
             plan.tell(PolicyEventKind.HEDGE, target=other.address)
@@ -239,12 +238,11 @@ class Remote:
             plan.router.outrun(peer, now, now - began)
         return reply
 
-    def _other(self, plan: MethodPlan, peer: Peer, metadata: Metadata | None = None) -> Peer | None:
+    def _other(self, plan: MethodPlan, peer: Peer) -> Peer | None:
         """Return the endpoint of a hedge, or None if there is no other one or the budget is spent."""
         now = self._time()
         self.refresh(plan.router, now)
-        avoided = (peer.address, *self.too_old(metadata))
-        other = plan.router.choose(avoided, now=now, chance=self._entropy.random())
+        other = plan.router.choose((peer.address,), now=now, chance=self._entropy.random())
         if other is not None and not plan.budget.spend(now):
             plan.router.unused(other, now, 0.0)
             return None
@@ -309,7 +307,7 @@ class Remote:
         """
         call.tried.append(peer.address)
         call.count_attempt()
-        if len({*call.tried, *self.too_old(call.metadata)}) < len(call.plan.router.endpoints):
+        if len(set(call.tried)) < len(call.plan.router.endpoints):
             return True
         return call.allow_unknown_defaults(refusal)
 
@@ -361,11 +359,6 @@ class Remote:
         if serving is not router.directory:
             router.directory = serving
             router.update(serving.get(self._service, ()), now)
-            self._too_old = tuple(each.address for each in router.endpoints if not each.principals)
-
-    def too_old(self, metadata: Metadata | None) -> tuple[str, ...]:
-        """Return the addresses that must not get a call, because they would ignore its principal."""
-        return () if metadata is None or metadata.principal is None else self._too_old
 
     async def find(self, call: Pending) -> Peer:
         """Return the endpoint for the next attempt.
@@ -376,15 +369,11 @@ class Remote:
         while True:
             now = self._time()
             self.refresh(router, now)
-            too_old = self.too_old(call.metadata)
-            chosen = router.choose(
-                (*call.tried, *too_old), now=now, chance=self._entropy.random(), key=call.key
-            )
+            chosen = router.choose(call.tried, now=now, chance=self._entropy.random(), key=call.key)
             if chosen is not None:
                 return chosen
             if now >= call.until:
-                why = f"{len(too_old)} run a version of Coterie without permissions" if too_old else ""
-                raise self._no_endpoint(router.endpoints, call.unreachable or why)
+                raise self._no_endpoint(router.endpoints, call.unreachable)
             call.tried.clear()  # All were tried: begin again after a pause, or when the directory changes.
             call.wait_s = min(call.wait_s * 2, _POLL_AGAIN_S)
             await self._wait_changed(min(call.wait_s * (0.5 + self._entropy.random() / 2), call.until - now))
@@ -400,7 +389,7 @@ class Remote:
             self.refresh(router, now)
             chosen: list[Peer] = []
             while len(chosen) < count:
-                tried = [*(peer.address for peer in chosen), *self.too_old(call.metadata)]
+                tried = [peer.address for peer in chosen]
                 found = router.choose(tried, now=now, chance=self._entropy.random(), key=call.key)
                 if found is None:
                     break

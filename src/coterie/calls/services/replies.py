@@ -51,7 +51,7 @@ from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ...ports.wire import Failure
 from ..resilience.keys import check_key
 from .registry import ErrorRegistry
-from .spec import DIGEST_BYTES, MethodSpec
+from .spec import MethodSpec
 
 __all__ = ["MAX_ENDINGS", "Replies", "is_retained"]
 
@@ -312,7 +312,7 @@ class Replies:
                 if change is None or change.value is None:
                     return None
                 record = _read(stored, change.value)
-                if record.digest != digest and len(record.digest) == DIGEST_BYTES:
+                if record.digest != digest:
                     self.events.add((method.target, "refused"))
                     raise KeyReused(
                         f"the idempotency key of this call of {method.target} was used with other arguments",

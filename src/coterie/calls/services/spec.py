@@ -36,7 +36,6 @@ from ..resilience.limit import check_limit
 from .methods import method_of, substituted, typevars_of
 
 __all__ = [
-    "DIGEST_BYTES",
     "Admission",
     "MethodSpec",
     "ParameterSpec",
@@ -51,8 +50,7 @@ _STREAMS = (AsyncIterator, AsyncIterable, AsyncGenerator)
 _astuple = msgspec.structs.astuple
 _encode = ENCODER.encode
 
-DIGEST_BYTES = 20
-"""The length of a digest of arguments. Those by position, of earlier versions of Coterie, have 16 bytes."""
+_DIGEST_BYTES = 20
 
 
 class Admission(msgspec.Struct, frozen=True, kw_only=True):
@@ -236,7 +234,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     def digest(self, arguments: tuple[Any, ...]) -> bytes:
         """Return a digest that is the same for equal arguments, also in a version with more parameters."""
-        return hashlib.blake2b(canonical(self.given(arguments)), digest_size=DIGEST_BYTES).digest()
+        return hashlib.blake2b(canonical(self.given(arguments)), digest_size=_DIGEST_BYTES).digest()
 
     def decode_result(self, body: Buffer) -> Any:
         """Return the result, or the item of a stream, in `body`; raise `RemoteError` if its type is wrong."""

@@ -30,7 +30,7 @@ class IndexSummary(msgspec.Struct, frozen=True):
     map: str
     id: str
     """Its name and the fingerprint of its definition."""
-    state: Literal["ready", "building", "waiting for older nodes", "obsolete"]
+    state: Literal["ready", "building", "obsolete"]
     """An index is obsolete if neither this program nor any running node declares it."""
     pending: int
     """Writes of programs without the index since the last lookup, counted up to 1,000."""
@@ -39,7 +39,7 @@ class IndexSummary(msgspec.Struct, frozen=True):
 
 
 def _declared(catalog: Catalog) -> set[str]:
-    others = (path for member in catalog.membership.members for path in member.indexes or ())
+    others = (path for member in catalog.membership.members for path in member.indexes)
     return {*catalog.indexes, *(path.removesuffix(UNIQUE) for path in others)}
 
 
@@ -75,8 +75,7 @@ async def indexes(runtime: Runtime) -> list[IndexSummary]:
         elif read_backfill(stored.get(path)).ready:
             found.append(IndexSummary(name, id_, "ready", pending, bool(await _duplicates(catalog, path))))
         else:
-            mixed = catalog.has_unfenced_nodes()
-            found.append(IndexSummary(name, id_, "waiting for older nodes" if mixed else "building", pending))
+            found.append(IndexSummary(name, id_, "building", pending))
     return found
 
 

@@ -104,7 +104,6 @@ class MembershipBlock(Block):
             zone=runtime.config.zone,
             weight=runtime.config.weight,
             identity="" if runtime.ports.credentials is None else runtime.ports.credentials.identity,
-            principals=True,
         )
         await runtime.with_engine(lambda: self.membership.join(me))
         self._background.run("checking this node's address", self._reachability.check)

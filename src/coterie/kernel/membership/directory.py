@@ -22,8 +22,6 @@ class Endpoint(msgspec.Struct, frozen=True):
     weight: float = 1.0
     suspected: bool = False
     """Whether other nodes take it for dead: then it is called last."""
-    principals: bool = True
-    """Whether it may get calls that are made for a principal."""
 
 
 class MemberDirectory:
@@ -55,7 +53,7 @@ class MemberDirectory:
         suspected = self._suspected
         self.serving = {
             service: tuple(
-                Endpoint(each.id, each.address, each.zone, each.weight, each.id in suspected, each.principals)
+                Endpoint(each.id, each.address, each.zone, each.weight, each.id in suspected)
                 for each in members
             )
             for service, members in self._membership.view.serving().items()

@@ -37,8 +37,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The groups whose events it handles, with their topics: `shipping/orders`."""
     schemas: tuple[tuple[str, int], ...] = ()
     """The topics that it declares, each with a fingerprint of its type."""
-    indexes: tuple[str, ...] | None = None
-    """The secondary indexes that it declares, as `map/id`. None if its version of Coterie has none."""
+    indexes: tuple[str, ...] = ()
+    """The secondary indexes that it declares, as `map/id`."""
     state: MemberState = MemberState.STARTING
     started: float = 0.0
     """Seconds since 1970, by its own clock; for people."""
@@ -53,8 +53,6 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     weight: float = 1.0
     identity: str = ""
     """The name in its certificate, which callers expect at its address; empty if it has none."""
-    principals: bool = False
-    """Whether its version of Coterie knows principals. An older one runs every call as the app itself."""
 
 
 class EventKind(enum.StrEnum):

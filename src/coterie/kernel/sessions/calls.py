@@ -22,7 +22,7 @@ _decode_envelope = msgspec.msgpack.Decoder(tuple[list[Dependency], bytes]).decod
 
 
 def unwrap(body: bytes) -> tuple[list[Dependency] | None, bytes]:
-    """Return the context of an answer, and the answer itself. Older nodes send no context."""
+    """Return the context of an answer, if it has one, and the answer itself."""
     return _decode_envelope(body[1:]) if body[:1] == _ENVELOPE else (None, body)
 
 
@@ -67,7 +67,7 @@ class SessionChannel:
 
     def _add(self, metadata: Metadata | None) -> Metadata:
         context = _encode((self._sent, self._session.wait_s, self._session.stale))
-        return msgspec.structs.replace(metadata or Metadata(), causal=context, wants_causal=True)
+        return msgspec.structs.replace(metadata or Metadata(), causal=context)
 
     def _receive(self, wrapped: bytes) -> bytes:
         context, body = unwrap(wrapped)
@@ -78,15 +78,15 @@ class SessionChannel:
 
 
 def _join(here: Call) -> Session | None:
-    """Let a call from the wire continue its caller's session. Return it if the caller wants it back."""
+    """Let a call from the wire continue its caller's session. Return it if the caller has sent one."""
     session = here.session = Session(here.bindings.get(Sessions))
     if (metadata := here.metadata) is None or metadata.causal is None:
         return None
     with suppress(msgspec.DecodeError):
         dependencies, session.wait_s, session.stale = _decode_context(metadata.causal)
         session.advance(dependencies)
-    here.metadata = msgspec.structs.replace(metadata, causal=None, wants_causal=False)
-    return session if metadata.wants_causal else None
+    here.metadata = msgspec.structs.replace(metadata, causal=None)
+    return session
 
 
 async def answer(here: Call, work: Awaitable[bytes], failure: Callable[[Exception], Failure]) -> bytes:

@@ -74,10 +74,6 @@ class Catalog:
     async def _answer(self, question: tuple[str, Commit]) -> Commit | str:
         return await self.shared(object(), partial(self._foreign.answer, *question))
 
-    def has_unfenced_nodes(self) -> bool:
-        """Return whether a node runs a version of Coterie that ignores indexes."""
-        return any(member.indexes is None for member in self.membership.members)
-
     def derived(self, name: str) -> str:
         """Return the prefix of the timers and index records of a map."""
         return f"{self.runtime.app.name}/derived/{name}/"

@@ -72,7 +72,7 @@ class ForeignIndexes:
             members = [_decode_member(each.value) for each in entries]
         found = list[_Foreign]()
         for path in paths:
-            enforcers = [m.address for m in members if m.address and path + UNIQUE in (m.indexes or ())]
+            enforcers = [m.address for m in members if m.address and path + UNIQUE in m.indexes]
             if (path + UNIQUE if enforcers else path) not in runtime.indexes:
                 name, _, id_ = path.partition("/")
                 keys = IndexKeys(catalog, catalog.maps[name], id_)

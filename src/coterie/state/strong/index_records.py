@@ -371,15 +371,14 @@ class IndexRecords(IndexKeys):
                 if entry is None:
                     await store.commit(Commit((Put(key, b""),), (), tuple(checks)))
                     continue
-                if not self._catalog.has_unfenced_nodes():
-                    state = await self._advance(state)
-                    checks.append(await layout.refresh())
-                    if INDEX + self._index.id in layout.tags.get(self._mapping.name, ()):
-                        value = msgspec.msgpack.encode(state)
-                    else:
-                        value = b""  # The index was dropped meanwhile, so start again.
-                    await store.commit(Commit((Put(key, value),), (), tuple(checks)))
-                    continue
+                state = await self._advance(state)
+                checks.append(await layout.refresh())
+                if INDEX + self._index.id in layout.tags.get(self._mapping.name, ()):
+                    value = msgspec.msgpack.encode(state)
+                else:
+                    value = b""  # The index was dropped meanwhile, so start again.
+                await store.commit(Commit((Put(key, value),), (), tuple(checks)))
+                continue
             await asyncio.sleep(_POLL_S)
 
     async def _advance(self, state: Backfill) -> Backfill:

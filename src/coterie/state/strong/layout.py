@@ -48,7 +48,7 @@ INDEX = "index:"
 UNIQUE = ":unique"
 """`Member.indexes` lists a unique index a second time, with this suffix."""
 LEASE_S = {Scope.PROCESS: 0.1, Scope.MACHINE: 0.25, Scope.NETWORK: 1.0}
-"""All versions of Coterie must agree on these."""
+"""All processes must agree on these."""
 _DRIFT = 1.1
 
 read_tags: Callable[[bytes], Tags] = record_decoder(Tags, "the layout of the maps")

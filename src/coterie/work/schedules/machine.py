@@ -98,7 +98,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[Run, ...] = ()
     """The latest ticks, the newest last."""
     at: float = 0.0
-    """When the tick was decided, by the clock of the node that did; 0 in records of older versions."""
+    """When the tick was decided, by the clock of the node that did."""
     node: str = ""
     """The node that decided it."""
     paused: bool = False

@@ -18,7 +18,7 @@ from __future__ import annotations
 from ...kernel.names import quoted
 from ...ports.store import ABSENT, Check, Commit, Put
 from .queues import HIGHEST
-from .records import LATEST, Head, Status, write_head
+from .records import LATEST, Head, Status, encode
 
 __all__ = ["Keys", "joined", "path_in_index"]
 
@@ -135,7 +135,7 @@ class Keys:
         if after.place and after.place not in old:
             checks.append(Check(after.place, ABSENT))
         puts = (
-            Put(key, write_head(after), lease),
+            Put(key, encode(after), lease),
             *[Put(each, b"", lease) for each in new if each not in kept],
         )
         return Commit(puts, tuple(each for each in old if each not in new) if old else (), tuple(checks))

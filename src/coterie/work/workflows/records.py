@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import CorruptData, InvalidArgument, Outcome
+from ...errors import InvalidArgument, Outcome
 from ...kernel import StepRecord
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
@@ -40,7 +40,6 @@ __all__ = [
     "read_head",
     "read_past",
     "read_signals",
-    "write_head",
 ]
 
 FOREVER_S = 100 * 366 * 86400.0
@@ -256,35 +255,7 @@ def path_of(workflow: str, id_: str) -> str:
 
 
 _path_of = functools.lru_cache(maxsize=4096)(path_of)
-_read_head = record_decoder(Head, "a run of a workflow")
-_PRINCIPAL = "coterie:principal="
-
-
-def write_head(head: Head) -> bytes:
-    """Return a head as it is stored.
-
-    A release without principals would run a user's workflow with the rights of the app, and would drop the
-    field when it signals or cancels the run. So the principal is also stored as a patch: such a release
-    leaves runs with unknown patches to other nodes, and keeps the patches when it rewrites a head.
-    """
-    if head.principal is not None:
-        patch = _PRINCIPAL + msgspec.json.encode(head.principal).decode()
-        head = msgspec.structs.replace(head, patches=(*head.patches, patch))
-    return encode(head)
-
-
-def read_head(value: bytes) -> Head:
-    """Return the head that `write_head` has stored. Raises `CorruptData`."""
-    head = _read_head(value)
-    if not head.patches or not head.patches[-1].startswith(_PRINCIPAL):
-        return head
-    try:
-        who = head.principal or msgspec.json.decode(head.patches[-1][len(_PRINCIPAL) :], type=Principal)
-    except msgspec.DecodeError as error:
-        raise CorruptData(f"the principal of the run {head.path} is not readable: {error}") from error
-    return msgspec.structs.replace(head, patches=head.patches[:-1], principal=who)
-
-
+read_head: Callable[[bytes], Head] = record_decoder(Head, "a run of a workflow")
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
 """Returns the encoding of one of the records of this module."""
 read_detail: Callable[[bytes], Detail] = record_decoder(Detail, "a step of a workflow")

@@ -451,8 +451,7 @@ class Runs:
 
     async def _wake_somebody(self, head: Head) -> None:
         """Tell a node that a run is due. If the message is lost, a node finds the run at its next poll."""
-        able = (node for node in self.nodes if node.principals or head.principal is None)
-        await self._wake([node for node in able if head.workflow in node.workflows])
+        await self._wake([node for node in self.nodes if head.workflow in node.workflows])
 
     async def _wake(self, nodes: list[Member]) -> bool:
         """Tell one of `nodes` to look for work, and return whether it answered."""
