@@ -15,11 +15,11 @@ PRETTIER := $(NODE) $(NPM_TOOLS)/prettier --log-level warn --print-width 110 --o
 # The engines that `make run ENGINE=etcd+nats` names: clients, and the servers' programs.
 NAMED := $(if $(findstring :,$(ENGINE)),,$(subst +, ,$(ENGINE)))
 
-.PHONY: help run test test-all universe peers bench docs check format clean
+.PHONY: help run test test-engines test-integrations universe peers bench docs check format clean
 .DEFAULT_GOAL := help
 
 help: ## Show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  \033[36mmake %-8s\033[0m %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  \033[36mmake %-17s\033[0m %s\n", $$1, $$2}'
 
 $(RUN): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -80,12 +80,17 @@ check: $(DEV) ## Lint, format check, import contracts, strict types
 	$(BIN)/python tests/console/api_types.py
 	$(NODE) $(NPM_TOOLS)/tsc -p tests/console
 
-# Much of a test of engines is waiting, so three at once do two cores no harm.
-test: $(ENGINES) check ## All checks and tests; slow tests only if what they stand on changed
-	$(BIN)/python -m pytest -n 3 --dist worksteal $(ARGS)
+# Much of a test is waiting, so more workers than cores do no harm. tests/gate.py says which test runs where.
+PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
 
-test-all: $(ENGINES) check ## All checks and all tests, slow ones included; commit tests/last_full_run.json after it
-	$(BIN)/python -m pytest -n 3 --dist worksteal --all
+test: check ## The checks, every block in virtual time and on SQLite and PostgreSQL, the examples and the docs
+	$(PYTEST) -m 'not engines and not integrations' $(ARGS)
+
+test-engines: $(ENGINES) ## All other engines, partitions, the browser, long universes, every Python
+	$(PYTEST) -m 'engines and not integrations' $(ARGS)
+
+test-integrations: $(ENGINES) ## Heavy foreign systems; run by hand
+	$(PYTEST) -m integrations $(ARGS) || { test $$? = 5 && echo "No test of a foreign system exists yet."; }
 
 universe: $(RUN) ## Break the example shop: 200 universes of faults, none may break a promise (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --universes 200 $(ARGS)

@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings
 
 from coterie.kernel.telemetry import logs
 
-pytest_plugins = ("slow_tests",)
+pytest_plugins = ("gate",)
 
 # A slow machine is no bug.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -15,6 +15,8 @@ from coterie.ports.store import Commit, Put, Store, Watch
 
 from .engines import STORES
 
+pytestmark = pytest.mark.servers
+
 TASKS = {
     "sqlite-follower": {"the search for the writer of the SQLite file"},
     "nats": {"a follower of NATS", "the end of leases on NATS", "the purge of deleted keys on NATS"},

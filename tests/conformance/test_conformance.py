@@ -25,22 +25,16 @@ from coterie.testing.conformance import (
 
 from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 
-OTHERS = {
-    "postgres-pooled": "postgres",
-    "valkey": "redis",
-}
-"""Engines that are tried in a second way or start slowly, which `make test` may leave out."""
+pytestmark = pytest.mark.servers
+
+NEEDS = {"postgres-pooled": pytest.mark.servers("pgbouncer")}
 
 
 def each(engines: Iterable[str], suite: Suite[Any]) -> pytest.MarkDecorator:
-    slow = {
-        name: [pytest.mark.slow("src/coterie/testing/conformance", f"src/coterie/engines/{engine}")]
-        for name, engine in OTHERS.items()
-    }
     return pytest.mark.parametrize(
         ("engine", "check"),
         [
-            pytest.param(engine, check, id=f"{engine}-{suite.port}-{check.name}", marks=slow.get(engine, ()))
+            pytest.param(engine, check, id=f"{engine}-{suite.port}-{check.name}", marks=NEEDS.get(engine, ()))
             for engine in engines
             for check in suite.checks()
         ],

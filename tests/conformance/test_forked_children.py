@@ -15,6 +15,8 @@ from coterie.ports.system import SystemClock, SystemEntropy
 from .engines import server_url
 from .servers import shared
 
+pytestmark = pytest.mark.servers
+
 
 def shut_down_connections(ports: set[int]) -> None:
     """Shut down all connections to these ports of which this process has a copy."""

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from coterie.errors import InvalidConfiguration
 from coterie.node.engines import open_engine
 from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
+
+pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 
 
 async def test_statements_that_stay_prepared_are_refused() -> None:

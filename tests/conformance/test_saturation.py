@@ -12,6 +12,8 @@ from coterie.ports.usage import queues_of
 
 from .engines import server_url
 
+pytestmark = pytest.mark.servers
+
 
 @pytest.mark.parametrize("server", ["redis", "postgres", "nats", "etcd"])
 async def test_requests_that_wait_are_reported(server: str) -> None:

@@ -63,7 +63,14 @@ def name(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if examples(page.read_text())], ids=name)
+def with_its_servers(page: Path) -> object:
+    servers = re.findall(r'lab\.start\("(\w+)"', page.read_text())
+    return pytest.param(page, marks=[pytest.mark.servers(*servers)] if servers else [])
+
+
+@pytest.mark.parametrize(
+    "page", [with_its_servers(page) for page in PAGES if examples(page.read_text())], ids=name
+)
 def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with patch.dict(os.environ):  # What an example sets must not reach other tests.

@@ -108,6 +108,7 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.servers
 @pytest.mark.slow("examples", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize("engine", ["etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"])
 def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import pytest
 from attack_hosts import KEY, SLOW, Hosts
 
-pytestmark = SLOW
+pytestmark = [pytest.mark.engines, SLOW]
 GOLD = "gold " * 1000
 """So long that the attacker can tell the call from the handshake by its size."""
 

@@ -7,6 +7,8 @@ from workers import check_increments, worker
 
 from coterie.testing import lab
 
+pytestmark = pytest.mark.servers
+
 STORES = {"etcd": None, "nats": "coterie-store"}
 """What is led where the program's state is: with NATS each stream has a leader of its own."""
 

@@ -9,6 +9,8 @@ import pytest
 from real_engines import ENGINES, engine_url
 from workers import check_increments, worker
 
+pytestmark = pytest.mark.servers
+
 
 @pytest.mark.slow("src/coterie/coordination", "src/coterie/engines/{name}")
 @pytest.mark.parametrize("name", ENGINES)

@@ -18,6 +18,8 @@ from coterie.ports.store import Commit, Store
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.conformance.store.fixture import view
 
+pytestmark = pytest.mark.servers
+
 SCENARIOS: list[Callable[[Place], Awaitable[None]]] = [
     locks.test_tokens_rise_with_each_holder,
     locks.test_many_nodes_take_turns_in_the_order_of_asking,

@@ -87,6 +87,7 @@ async def test_sqlite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert after > before
 
 
+@pytest.mark.servers("postgres")
 async def test_postgres(tmp_path: Path) -> None:
     async with lab.start("postgres") as old, transferring(old.url) as before:
         await run("pg_dump", old, tmp_path)
@@ -96,6 +97,7 @@ async def test_postgres(tmp_path: Path) -> None:
             assert after > before
 
 
+@pytest.mark.servers("redis")
 async def test_redis(tmp_path: Path) -> None:
     async with lab.start("redis") as old, transferring(old.url) as before:
         await run("redis-cli", old, tmp_path)
@@ -108,6 +110,7 @@ async def test_redis(tmp_path: Path) -> None:
             assert after > before
 
 
+@pytest.mark.servers("nats")
 async def test_nats() -> None:
     """`nats stream backup` and `restore` use these two requests."""
     chunks = []
@@ -133,6 +136,7 @@ async def test_nats() -> None:
             assert after > before
 
 
+@pytest.mark.servers("etcd")
 async def test_etcd(tmp_path: Path) -> None:
     """`etcdctl snapshot save` uses this request."""
     etcdutl = lab.find("etcdutl")
@@ -182,6 +186,7 @@ async def send(letter: int) -> list[int]:
     return found
 
 
+@pytest.mark.servers("kafka")
 async def test_snapshots_of_brokers(tmp_path: Path) -> None:
     """A copy of a frozen broker's files stands for a snapshot of its volume. Try COTERIE_BROKERS=3."""
 

@@ -128,6 +128,7 @@ async def until_same(running: Store, fresh: Store, replay: Replay) -> None:
 @pytest.mark.slow("src/coterie/engines")
 @pytest.mark.parametrize("overtaken", [False, True], ids=["", "overtaken"])
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.servers
 async def test_clients_serve_what_the_server_has(case: str, overtaken: bool, tmp_path: Path) -> None:
     await check(case, overtaken, tmp_path)
 
@@ -153,6 +154,7 @@ MUTANTS: dict[str, tuple[str, type, str, Callable[..., object]]] = {
 
 @pytest.mark.slow("src/coterie/engines/etcd", "src/coterie/engines/redis")
 @pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.servers("postgres", "redis", "nats", "etcd")
 async def test_mutants_are_caught(mutant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     case, kind, name, broken = MUTANTS[mutant]
     monkeypatch.setattr(kind, name, broken)
@@ -213,6 +215,7 @@ async def check_together(store: Store, fresh: Store, replay: Replay, version: in
 
 
 @pytest.mark.slow("src/coterie/engines/postgres")
+@pytest.mark.servers("postgres")
 async def test_clients_serve_what_a_replica_has_that_was_behind() -> None:
     replay = Replay()
     async with (

@@ -17,6 +17,7 @@ from coterie.state.strong.two_phase import Coordinator, Decision
 from coterie.testing import run_workflow
 
 pytestmark = [
+    pytest.mark.servers("postgres"),
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.slow("src/coterie/state", "src/coterie/workflows", "src/coterie/engines/postgres"),
 ]

@@ -20,6 +20,7 @@ from coterie.gateway.admin.doctor import doctor
 from coterie.testing import Cluster
 
 pytestmark = [
+    pytest.mark.servers("postgres"),
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.slow("src/coterie/state", "src/coterie/workflows", "src/coterie/engines/postgres"),
 ]

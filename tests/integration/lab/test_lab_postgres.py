@@ -13,7 +13,7 @@ from lab_clients import eventually
 from coterie.testing import lab
 from coterie.testing.lab import Cluster, LabError
 
-pytestmark = pytest.mark.slow("src/coterie/testing/lab")
+pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/testing/lab")]
 
 
 @asynccontextmanager
@@ -79,6 +79,7 @@ async def test_a_replica_is_promoted_by_hand_and_the_others_follow() -> None:
                 await connection.execute("INSERT INTO orders VALUES (4)")
 
 
+@pytest.mark.engines  # Only Debian's build speaks TLS.
 async def test_passwords_and_certificates_are_demanded() -> None:
     async with lab.start(
         "postgres",

@@ -38,7 +38,7 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 def promtool(*arguments: str, given: str = "") -> None:
     program = shutil.which("promtool") or shutil.which("promtool", path=Path(sys.executable).parent)
     if program is None:
-        pytest.skip("promtool is not installed; on Debian and Ubuntu, `make test` installs it")
+        pytest.skip("promtool is not installed; on Debian and Ubuntu, `make test-engines` installs it")
     done = subprocess.run(
         [program, *arguments], input=given, cwd=FOLDER, capture_output=True, text=True, check=False
     )
@@ -87,6 +87,7 @@ def samples(scrapes: list[tuple[str, str]]) -> list:
     ]
 
 
+@pytest.mark.engines
 def test_promtool_accepts_a_scrape(scrapes: list[tuple[str, str]]) -> None:
     for text, _ in scrapes:
         promtool("check", "metrics", given=text)
@@ -123,6 +124,7 @@ def test_every_query_names_metrics_and_labels_that_nodes_expose(samples: list) -
             assert any(used <= each.keys() and equal <= each.items() for each in exposed[name]), query
 
 
+@pytest.mark.engines
 def test_every_alert_fires_in_a_unit_test() -> None:
     tested = re.findall(r'alertname="(\w+)"', (FOLDER / "alerts.test.yml").read_text())
     assert set(tested) == {rule["alert"] for rule in RULES if "alert" in rule}
@@ -130,6 +132,7 @@ def test_every_alert_fires_in_a_unit_test() -> None:
     promtool("test", "rules", "alerts.test.yml")
 
 
+@pytest.mark.engines
 def test_the_dashboards_are_up_to_date_and_promtool_parses_their_queries(tmp_path: Path) -> None:
     assert runpy.run_path(str(FOLDER / "dashboards.py"))["FILES"] == DASHBOARDS
     rules = [{"record": f"panel_{number}", "expr": query} for number, query in enumerate(QUERIES)]

@@ -25,7 +25,10 @@ from coterie.node import NodeConfig
 from coterie.testing.lab import linux
 from coterie.testing.lab.namespaces import Namespaces, find_obstacle
 
-pytestmark = pytest.mark.slow("deploy", "src/coterie/node", "src/coterie/gateway", "src/coterie/cli")
+pytestmark = [
+    pytest.mark.engines,
+    pytest.mark.slow("deploy", "src/coterie/node", "src/coterie/gateway", "src/coterie/cli"),
+]
 
 ROOT = Path(__file__).parents[3]
 UNIT = (ROOT / "deploy/shop@.service").read_text()
@@ -35,7 +38,9 @@ Start = Callable[..., Coterie]
 
 
 def program(name: str) -> str:
-    return shutil.which(name) or pytest.skip(f"{name} is not installed; as root, `make test` installs it")
+    return shutil.which(name) or pytest.skip(
+        f"{name} is not installed; as root, `make test-engines` installs it"
+    )
 
 
 def values(text: str, keyword: str) -> list[str]:

@@ -38,6 +38,7 @@ def count(node: dict[str, Any], key: str) -> int:
     return int(answer.raise_for_status().json())
 
 
+@pytest.mark.servers("etcd")
 def test_nodes_on_three_members_of_which_one_is_killed_and_started_again(start: Start) -> None:
     up = start(*UP, "--nodes", "3", "--engine", "etcd")
     engine, nodes = ready(up, 3)
@@ -57,6 +58,7 @@ def test_nodes_on_three_members_of_which_one_is_killed_and_started_again(start: 
     assert not Path(victim["log"]).exists()
 
 
+@pytest.mark.servers("postgres")
 def test_all_ends_when_up_is_killed(start: Start) -> None:
     up = start(*UP, "--nodes", "1", "--engine", "postgres")
     engine, nodes = ready(up, 1)
@@ -67,6 +69,7 @@ def test_all_ends_when_up_is_killed(start: Start) -> None:
     eventually(lambda: not Path(engine["members"][0]["log"]).exists(), "the data are removed")
 
 
+@pytest.mark.servers("redis")
 def test_redis_may_be_valkey_and_takes_one_member(start: Start, tmp_path: Path) -> None:
     up = start(*UP, "--nodes", "1", "--store", "redis")
     engine, nodes = ready(up, 1)
@@ -80,6 +83,7 @@ def test_redis_may_be_valkey_and_takes_one_member(start: Start, tmp_path: Path) 
     assert "runs with one member" in told.stderr
 
 
+@pytest.mark.servers("redis")
 def test_it_tells_how_other_commands_find_the_engine(start: Start, tmp_path: Path) -> None:
     up = start("up", str(SAMPLE), "--nodes", "1", "--http", "off", "--engine", "redis")
     prefix = "for other commands: export "
@@ -104,6 +108,7 @@ def test_names_and_numbers_that_make_no_sense_are_told_at_once(tmp_path: Path) -
     assert "--members is of an engine that is started here" in told.stderr
 
 
+@pytest.mark.servers("redis")
 def test_an_app_that_asks_for_more_than_the_engine_keeps_is_refused_once(tmp_path: Path) -> None:
     program = tmp_path / "bank.py"
     program.write_text(

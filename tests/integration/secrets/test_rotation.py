@@ -125,6 +125,7 @@ async def _change_etcd(url: str) -> None:
 CHANGES = {"postgres": _change_postgres, "valkey": _change_valkey, "etcd": _change_etcd}
 
 
+@pytest.mark.servers
 @pytest.mark.slow("src/coterie/engines/postgres", "src/coterie/engines/redis", "src/coterie/engines/etcd")
 @pytest.mark.parametrize("engine", CHANGES)
 async def test_the_password_of_an_engine(engine: str) -> None:
@@ -143,6 +144,7 @@ def _change_in_files(folder: Path) -> None:
     file.write_text(file.read_text().replace('"first"', '"second"'))
 
 
+@pytest.mark.servers
 @pytest.mark.slow("src/coterie/engines/nats", "src/coterie/engines/kafka")
 @pytest.mark.parametrize("engine", ["nats", "kafka"])
 async def test_the_password_of_a_broker(engine: str) -> None:

@@ -22,6 +22,8 @@ from coterie.ports.queue import Message
 from coterie.ports.system import SystemEntropy
 from coterie.testing import Cluster, lab
 
+pytestmark = pytest.mark.servers("nats")
+
 
 @dataclass(frozen=True)
 class Click:

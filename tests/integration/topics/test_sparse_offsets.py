@@ -11,6 +11,8 @@ from coterie.events.facts import facts_of, with_rates
 from coterie.events.rewinding import plan_rewind, rewind
 from coterie.testing import Cluster, lab
 
+pytestmark = pytest.mark.servers("nats")
+
 
 async def test_counts_and_readers_on_nats() -> None:
     app, working, seen = App("shop"), asyncio.Event(), list[int]()

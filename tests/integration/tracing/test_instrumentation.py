@@ -13,6 +13,8 @@ from coterie import App
 from coterie.kernel import NodeConfig
 from coterie.testing import lab
 
+pytestmark = pytest.mark.servers("postgres")
+
 
 @pytest.fixture
 def exported(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:

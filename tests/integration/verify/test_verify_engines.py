@@ -10,6 +10,8 @@ from coterie.testing.history import check, read_history
 from coterie.testing.verify import Report, Standing, VerifyConfig, verify
 from coterie.testing.verify.judge import PROGRESS
 
+pytestmark = pytest.mark.servers
+
 
 async def run(engine: str, folder: Path, *faults: str, **options: object) -> Report:
     chosen = {"time_s": 4, "clients": 4, "rate_per_s": 15, "seed": 3, **options}
@@ -54,6 +56,7 @@ async def test_an_engine_keeps_its_promises(
         assert sorted(told) == sorted(2 * [done.kind for done in report.faults])
 
 
+@pytest.mark.servers("redis")
 async def test_a_running_engine_is_left_as_it_was(tmp_path: Path) -> None:
     from coterie.engines.redis.engine import open_engine
     from coterie.ports.system import SystemClock, SystemEntropy

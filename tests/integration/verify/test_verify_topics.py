@@ -24,6 +24,7 @@ def config(engine: str, time_s: float = 12) -> VerifyConfig:
     )
 
 
+@pytest.mark.servers
 @pytest.mark.slow("src/coterie/testing/verify", "src/coterie/topics", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize("engine", ["nats", "postgres+kafka"])
 async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> None:

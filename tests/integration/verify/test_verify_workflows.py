@@ -18,6 +18,7 @@ def fault(kind: str, aim: str, at_s: float, duration_s: float) -> Fault:
     return Fault(kind=kind, aim=aim, at_s=at_s, duration_s=duration_s)
 
 
+@pytest.mark.servers
 @pytest.mark.slow("src/coterie/testing/verify", "src/coterie/workflows", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize(("engine", "members"), [("postgres", 1), ("etcd", 3)])
 async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, members: int) -> None:

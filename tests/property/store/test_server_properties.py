@@ -17,6 +17,8 @@ from coterie.ports import Engine, Store
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 
+pytestmark = pytest.mark.servers
+
 SERVERS = [next(iter(engine.servers)) for engine in all_engines() if engine.servers and keeps_state(engine)]
 
 

@@ -1,0 +1,62 @@
+"""Which `make` target runs a test, and whether the test may be repeated. Only its marks decide.
+
+    no mark                  `make test`
+    servers("postgres")      `make test`
+    servers("etcd", ...)     `make test-engines`, as with any other server, or "browser"
+    servers()                the same, for the servers that the test's parameters name, if any
+    engines                  `make test-engines`: long universes, root, system packages, other Pythons
+    integrations             `make test-integrations`
+
+A test with real servers is repeated once if it fails, and is then named as flaky. No other test is.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Generator
+from unittest.mock import patch
+
+import pytest
+
+from coterie.testing.lab.binaries import PROGRAMS
+
+SERVERS = {*PROGRAMS, "browser"}
+
+
+def servers_of(item: pytest.Item) -> set[str]:
+    """Return the real servers that a test says it needs."""
+    found: set[str] = set()
+    for mark in item.iter_markers("servers"):
+        if unknown := set(mark.args) - SERVERS:
+            raise pytest.UsageError(f"{item.nodeid}: no server {min(unknown)!r}; there are {sorted(SERVERS)}")
+        found |= set(mark.args) or SERVERS.intersection(re.findall("[a-z]+", item.name.partition("[")[2]))
+    return found
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-m` chooses.
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("flaky"):
+            raise pytest.UsageError(f"{item.nodeid}: only tests with real servers are repeated")
+        if servers := servers_of(item):
+            item.add_marker(pytest.mark.flaky(reruns=1))
+        if servers - {"postgres"}:
+            item.add_marker("engines")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Hide from a test of `make test` the servers that it has not named, as a fresh machine would."""
+    if item.get_closest_marker("engines") or item.get_closest_marker("integrations"):
+        return (yield)
+    hidden = set(PROGRAMS) - servers_of(item)
+    with patch.dict(os.environ, {f"COTERIE_LAB_{name.upper()}": "needs-the-mark-servers" for name in hidden}):
+        return (yield)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Name the tests that were repeated, with their first failure."""
+    for report in terminalreporter.stats.get("rerun", []):
+        terminalreporter.write_sep("!", f"FLAKY, and repeated: {report.nodeid}", red=True, bold=True)
+        terminalreporter.write_line("\n".join(report.longreprtext.splitlines()[-25:]))
