@@ -6,22 +6,20 @@ import asyncio
 import heapq
 from collections.abc import AsyncGenerator, Awaitable, Iterator, Sequence
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from ...errors import CoterieError, DeadlineExceeded, NotHereYet, Outcome, Unavailable
-from ...kernel import Operations
+from ...kernel import Operations, Runtime
 from ...ports.background import cancel_and_wait
 from ...ports.context import current
 from ..crdt import EMPTY, Dot, Entries, VersionVector, merge
+from .contacts import Contacts
 from .local import LocalReplica, Row, State
 from .log import Mutator
 from .remote import RemoteReplica
 from .roster import digest_of
 from .schema import incompatible
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
-    from .maps import MergedMap
+from .spec import MapSpec
 
 __all__ = ["QUORUM_S", "Access", "Source", "quorum_s"]
 
@@ -33,22 +31,22 @@ _ROSTER_ATTEMPTS = 6
 
 
 class Access:
-    """The binding of every merged map on a node or a caller. Keys are stored ones: `map/key`."""
+    """The binding of every merged map. A mere caller has no `local` replica. Keys are stored as `map/key`."""
 
-    def __init__(self, block: ReplicationBlock) -> None:
-        self.operations: Operations = block.runtime.operations
-        self._block = block
-        self._roster = block.roster
-        self._messenger = block.messenger
+    def __init__(self, runtime: Runtime, contacts: Contacts, local: LocalReplica | None) -> None:
+        self.operations: Operations = runtime.operations
+        self._runtime, self._contacts, self._local = runtime, contacts, local
+        self._roster, self._messenger = contacts.roster, contacts.messenger
+        self._counters, self._clock = contacts.messenger.counters, contacts.messenger.clock
         self._remotes: dict[str, RemoteReplica] = {}
 
     def now(self) -> float:
         """Return the time for a write, in seconds since 1970."""
-        return self._block.clock.now()
+        return self._clock.now()
 
-    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+    async def read(self, mapping: MapSpec[Any], key: str, quorum: int) -> State:
         """Return the state of a key, merged from `quorum` replicas."""
-        name, local = mapping.log_name(key), self._block.local
+        name, local = mapping.log_name(key), self._local
         if quorum == 1 and local is not None and not mapping.replicas:
             log = local.log(name)
             return log.get(key), log.seen
@@ -57,7 +55,7 @@ class Access:
 
     async def _read_all(self, name: str, key: str, quorum: int) -> State:
         """Ask every node, because a write with `write=1` may be a hint on any of them."""
-        await self._block.refresh()
+        await self._contacts.refresh()
         roster, problems = self._roster, list[Unavailable]()
         for attempt in range(_ROSTER_ATTEMPTS):
             digest, owners = roster.digest, roster.owners(name)
@@ -82,14 +80,14 @@ class Access:
             if not differing:
                 break
             for source in differing:
-                await self._block.meet([roster.records[source.name]])
+                await self._contacts.meet([roster.records[source.name]])
             await asyncio.sleep(0.05 * attempt)
-        self._block.counters.quorum_failures += 1
+        self._counters.quorum_failures += 1
         reason = "" if problems else ", and they disagree about who the replicas are"
         raise self._too_few(name, f"read={quorum} of {key!r} needs every node{reason}", problems)
 
     async def _read(self, name: str, key: str, quorum: int) -> State:
-        await self._block.refresh()
+        await self._contacts.refresh()
         attempts, problems = self._attempts(name), list[Unavailable]()
         answers: dict[Source, State] = {}
 
@@ -114,7 +112,7 @@ class Access:
             finally:
                 await cancel_and_wait(tasks)
         if len(answers) < quorum:
-            self._block.counters.quorum_failures += quorum > 1
+            self._counters.quorum_failures += quorum > 1
             who = f"{len(answers)} of the {quorum} replicas needed to read" if quorum > 1 else "no replica of"
             raise self._too_few(name, f"{who} {key!r} answered", problems)
         return await self._merge(name, answers)
@@ -130,20 +128,16 @@ class Access:
 
     async def _repair(self, name: str, sources: Sequence[Source], seen: VersionVector) -> None:
         """Make replicas that disagree sync now. Wait for this node's, so an update sees what was read."""
-        self._block.counters.read_repairs += 1
+        self._counters.read_repairs += 1
         with suppress(TimeoutError):
             async with asyncio.timeout(_REPAIR_S):
                 await asyncio.gather(*(source.repair(name) for source in sources), return_exceptions=True)
-                if (
-                    (local := self._block.local)
-                    and local in sources
-                    and local.name in self._roster.holders(name)
-                ):
+                if (local := self._local) and local in sources and local.name in self._roster.holders(name):
                     await local.log(name).wait_for(seen)
 
-    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+    async def write(self, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int) -> State:
         """Change a key on one replica, and return once `quorum` replicas have the change on disk."""
-        name, local = mapping.log_name(key), self._block.local
+        name, local = mapping.log_name(key), self._local
         if local is not None and not mapping.replicas:
             wait_s = quorum_s() if quorum > 1 else 0
             return await local.write(name, key, mutate, quorum=quorum, wait_s=wait_s, strict=False)
@@ -154,7 +148,7 @@ class Access:
     async def _write(
         self, name: str, key: str, mutate: Mutator, quorum: int, hints: LocalReplica | None
     ) -> State:
-        await self._block.refresh()
+        await self._contacts.refresh()
         problems = list[Unavailable]()
         for source, strict in self._attempts(name):
             if hints is not None and self._is_down(source):
@@ -180,23 +174,23 @@ class Access:
             except Unavailable as error:
                 problems.append(error)
             else:
-                return await self._repair(name, [source, self._block.local or source], seen)
+                return await self._repair(name, [source, self._local or source], seen)
         failure = self._too_few(name, f"an earlier update of {key!r} has not reached its replicas", problems)
         failure.outcome = Outcome.UNKNOWN
         raise failure
 
-    async def scan(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row, None]:
+    async def scan(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row, None]:
         """Yield the keys that start with `prefix`, in order."""
         async with aclosing(_scan(await self._cover(mapping), prefix)) as rows:
             async for row in rows:
                 yield row
 
-    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
         """Yield all keys that start with `prefix`, then None, then each key that changes.
 
         It ends when changes may have been missed, or when partitions have moved.
         """
-        cover, watcher = await self._cover(mapping), self._block.runtime.ports.entropy.identifier()
+        cover, watcher = await self._cover(mapping), self._runtime.ports.entropy.identifier()
         revision, polls = self._roster.revision, dict[Source, asyncio.Task[list[Row] | None]]()
         try:
             for source, logs in cover.items():
@@ -213,17 +207,17 @@ class Access:
                         return
                     for row in rows:
                         yield row
-                await self._block.refresh()
+                await self._contacts.refresh()
         finally:
             for source in cover:
                 source.unsubscribe(watcher)
             await cancel_and_wait(polls.values())
 
-    async def _cover(self, mapping: MergedMap[Any]) -> dict[Source, list[str]]:
+    async def _cover(self, mapping: MapSpec[Any]) -> dict[Source, list[str]]:
         """Choose one replica that answers for each log of a map."""
-        if self._block.local is not None and not mapping.replicas:
-            return {self._block.local: list(mapping.logs)}
-        await self._block.refresh()
+        if self._local is not None and not mapping.replicas:
+            return {self._local: list(mapping.logs)}
+        await self._contacts.refresh()
         cover: dict[Source, list[str]] = {}
         serving: dict[Source, dict[str, bool]] = {}
         problems = []
@@ -251,8 +245,8 @@ class Access:
                     name, f"the node {record.name}", self._roster.mismatches[record.name, name]
                 )
         if "#" not in log:  # Callers spread over the nodes, and each stays with its own.
-            names = tuple(sorted(names, key=lambda name: digest_of((self._block.runtime.id, name))))
-        owners = sorted(map(self._source, names), key=lambda each: each is not self._block.local)
+            names = tuple(sorted(names, key=lambda name: digest_of((self._runtime.id, name))))
+        owners = sorted(map(self._source, names), key=lambda each: each is not self._local)
         sources = owners + [self._source(name) for name in self._roster.holders(log) if name not in names]
         down = [each for each in sources if self._is_down(each)]
         yield from ((each, True) for each in sources if each not in down)
@@ -273,7 +267,7 @@ class Access:
         return Unavailable(message, hint=hint, outcome=Outcome.NOT_APPLIED)
 
     def _source(self, name: str) -> Source:
-        if (local := self._block.local) is not None and name == local.name:
+        if (local := self._local) is not None and name == local.name:
             return local
         records = self._roster.records
         if name not in self._remotes:  # One object for each node, or a quorum could count a node twice.
@@ -283,7 +277,7 @@ class Access:
         return self._remotes[name]
 
     def _is_down(self, source: Source) -> bool:
-        return isinstance(source, RemoteReplica) and (source.failing or self._block.is_down(source.record))
+        return isinstance(source, RemoteReplica) and (source.failing or self._contacts.is_down(source.record))
 
 
 def _no_change(entries: Entries, _dot: Dot) -> tuple[None, Entries]:

@@ -17,7 +17,7 @@ from ..crdt import VersionVector
 from .block import ReplicationBlock, families_of
 from .directories import IMPORTED
 from .history import Numbers
-from .journal import Journal, Record, sync_directory
+from .journal import Journal, JournalRecord, sync_directory
 from .maps import MergedMap
 from .roster import CAUSAL, ReplicaState, Roster, read_roster
 from .schema import check_layout, check_stored, check_types, incompatible
@@ -108,7 +108,7 @@ class Backup:
             add_rows(table, chunk)
             begin = ""
 
-    def records(self) -> Iterator[Record]:
+    def records(self) -> Iterator[JournalRecord]:
         """Yield what `install` takes."""
         return self._storage.capture()
 
@@ -124,7 +124,7 @@ class Backup:
 
 @asynccontextmanager
 async def new_backup(
-    app: Declarations, entropy: Entropy, records: Iterable[Record] = ()
+    app: Declarations, entropy: Entropy, records: Iterable[JournalRecord] = ()
 ) -> AsyncIterator[Backup]:
     """Open a backup of the maps that `app` declares, which holds `records` at first.
 
@@ -133,7 +133,7 @@ async def new_backup(
     maps = app.declared(MergedMap)
     families = families_of(maps.values())
 
-    def noted(record: Record) -> Record:
+    def noted(record: JournalRecord) -> JournalRecord:
         """Also load the logs that the maps had before."""
         family = family_of(record[0])
         if family not in families:
@@ -189,7 +189,7 @@ def _convert(storage: Storage, mapping: MergedMap[Any]) -> None:
             storage.log(mapping.log_name(key)).table.set_packed(key, packed)
 
 
-async def install(root: Path, name: str, records: Iterable[Record]) -> Path:
+async def install(root: Path, name: str, records: Iterable[JournalRecord]) -> Path:
     """Write a replica into `root`, where nodes find and merge it, and return its directory. Idempotent."""
     directory = root / f"{IMPORTED}{name}"
     if directory not in replicas_in(root):

@@ -11,18 +11,19 @@ from typing import Any
 
 import msgspec
 
-from ...errors import Conflict, CoterieError, InvalidConfiguration, NotFound, Outcome, Unavailable
+from ...errors import Conflict, InvalidConfiguration, NotFound, Outcome, Unavailable
 from ...kernel import Block, Runtime
 from ...kernel.detection import DetectionBlock
-from ...kernel.membership import Member, MembershipBlock
+from ...kernel.membership import MembershipBlock
 from ...kernel.telemetry import Family
 from ...kernel.tenancy import tenant_prefix
-from ...ports.background import Background, cancel_and_wait, wait_at_most
+from ...ports.background import Background, wait_at_most
 from ...ports.codec import EncryptionKeys
 from ...ports.repeats import Repeats
 from ..crdt.shapes import shape_of
 from .access import Access
 from .causal import CausalAccess
+from .contacts import Contacts
 from .directories import Orphans, open_storage
 from .frontier import Frontier
 from .garbage import COLLECT_S, Collector
@@ -38,7 +39,7 @@ from .roster import Replica, ReplicaState, Roster, claims_of, read_roster
 from .schema import check_layout, check_types, incompatible
 from .skew import CheckedClock
 from .storage import Storage, family_of
-from .sync import Synchronizer, exchange_rosters
+from .sync import Synchronizer
 
 __all__ = ["ReplicationBlock", "families_of"]
 
@@ -51,7 +52,6 @@ FORGET_AFTER_S = 3600.0
 _CATCH_UP_S = 120.0
 _START_S = 2.0
 _LEAVE_S = 2.0
-_REFRESH_S = 2.0
 
 
 class ReplicationBlock(Block):
@@ -62,10 +62,11 @@ class ReplicationBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.maps: Mapping[str, MergedMap[Any]] = runtime.app.declared(MergedMap)
-        self.roster: Roster = Roster(runtime.name if runtime.node else "")
+        self.contacts: Contacts = Contacts(runtime, replicates=bool(runtime.node and self.maps))
+        self.roster: Roster = self.contacts.roster
+        self.messenger: Messenger = self.contacts.messenger
         self._layouts = {name: each.layout for name, each in self.maps.items()}
         self.registry: Registry = Registry(runtime, self.roster, self._layouts)
-        self.messenger: Messenger = Messenger(runtime)
         self.counters: Counters = self.messenger.counters
         self.roster.shapes = {name: shape_of(each.kind) for name, each in self.maps.items()}
         self.clock: CheckedClock = self.messenger.clock
@@ -81,40 +82,47 @@ class ReplicationBlock(Block):
         self._time = asyncio.get_running_loop().time
         self._seed, self._former_name = runtime.name, ""
         self._inspector: Inspector | None = None
-        self._refreshed_at = self._started_at = float("-inf")
-        self._members: dict[str, Member] = {}  # At the last refresh.
-        self._refreshing = asyncio.Lock()
+        self._frontier: Frontier | None = None
+        self._started_at = float("-inf")
         self._missing_since: dict[str, float] = {}
         self._repeats = Repeats()
-        self._causal = CausalAccess(self)
 
     async def open(self) -> None:
-        eventual = Access(self)
+        if self.runtime.node and self.maps:
+            await self._open_replica()
+        eventual = Access(self.runtime, self.contacts, self.local)
+        causal = CausalAccess(self.runtime, self.contacts, self.local, self._frontier)
         for each in self.maps.values():
-            self.runtime.bindings[Access, each] = self._causal if each.consistency == "causal" else eventual
-        if not self.runtime.node or not self.maps:
-            return
-        storage = self.storage = await open_storage(self.runtime, families_of(self.maps.values()))
-        storage.now = self.clock.now
+            self.runtime.bindings[Access, each] = causal if each.consistency == "causal" else eventual
+
+    async def _open_replica(self) -> None:
+        runtime, contacts = self.runtime, self.contacts
+        storage = self.storage = await open_storage(runtime, families_of(self.maps.values()), self.clock.now)
         self._load_roster(storage)
         logs = [name for each in self.maps.values() for name in each.logs]
-        self.sync = Synchronizer(
-            self.runtime, storage, self.roster, self.messenger, registry=self.registry, names=logs
-        )
-        self.local = LocalReplica(self.sync, self.roster, self.counters)
-        self.runtime.bindings[Once] = Once(self)
+        self.sync = sync = Synchronizer(runtime, storage, contacts, self.registry, logs)
+        self.local = LocalReplica(sync, self.roster, self.counters)
+        self.runtime.bindings[Once] = Once(runtime, contacts, storage)
         server = ReplicaServer(self.local, self.messenger, storage.new_writer)
-        self._collector = Collector(self, storage, self.sync, server.finish_loans)
-        self._inspector = Inspector(self, storage, self.sync, self._background)
-        await self.meet(self._strangers())
+        self._collector = Collector(
+            runtime,
+            contacts,
+            storage,
+            sync,
+            maps=self.maps,
+            edge_maps=self.edge_maps,
+            finish_loans=server.finish_loans,
+        )
+        self._inspector = Inspector(runtime, contacts, storage, sync, self._background)
+        await self.contacts.meet(self.contacts.strangers())
         running = [each for each in self.roster.records.values() if each.id in self._membership.view.members]
         for record in running:
             check_layout(self.maps, record, f"the node {record.name}")
         self.roster.shapes = await check_types(self.maps, storage, self.roster, running)
         # The first reads must see what was imported.
         await Orphans(self.runtime, storage, self.roster).adopt()
-        if any(each.consistency == "causal" for each in self.maps.values()):
-            self._causal.host(Frontier(self, self.sync))
+        if causal := [name for name, each in self.maps.items() if each.consistency == "causal"]:
+            self._frontier = Frontier(contacts, self.registry, sync, causal[0])
             await self.registry.update()
 
     def _load_roster(self, storage: Storage) -> None:
@@ -148,7 +156,9 @@ class ReplicationBlock(Block):
         sync.wake()
         period_s = runtime.config.gossip_s or 0.5
         self._repeat("anti-entropy", period_s, partial(self._run_round, sync))
-        self._repeat("looking for replicas", 2 * period_s, lambda: self.meet(self._strangers()))
+        self._repeat(
+            "looking for replicas", 2 * period_s, lambda: self.contacts.meet(self.contacts.strangers())
+        )
         self._repeat("maintaining the replica", 1, partial(self._maintain, storage, sync))
         if self._collector is not None:
             self._repeat("collecting garbage", COLLECT_S, self._collector.run_round)
@@ -157,12 +167,12 @@ class ReplicationBlock(Block):
             self._background.run("moving partitions", sync.placement.run)
         if any(self._layouts.values()):
             self._repeat("registering the replica", 1, self.registry.update)
-        if (frontier := self._causal.frontier) is not None:
-            self._repeat("searching for what sessions miss", 0, frontier.search)
-        quarantine = Quarantine(self, storage, sync)
+        if self._frontier is not None:
+            self._repeat("searching for what sessions miss", 0, self._frontier.search)
+        quarantine = Quarantine(self.maps, self.contacts, storage, sync)
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):
-                await self.meet(self._strangers())
+                await self.contacts.meet(self.contacts.strangers())
                 await sync.settle(pushed=False)
                 await quarantine.review()
                 while self._behind() or sync.placement.awaits_release:
@@ -221,56 +231,17 @@ class ReplicationBlock(Block):
                 self.counters.handoffs += not log.seen
 
     async def _save_roster(self) -> None:
-        if self.sync is not None:
-            await self.sync.save_roster()
+        if self.storage is not None:
+            await self.storage.save_roster(self.roster)
 
     async def _answer_roster(self, records: list[Replica]) -> list[Replica]:
         self.roster.merge(records)
         await self._save_roster()
         return list(self.roster.records.values())
 
-    def _strangers(self) -> list[Member]:
-        """Return the members that the roster does not list under their names."""
-        ids = {record.id for record in self.roster.records.values()}
-        members = self._membership.view.members.values()
-        return [each for each in members if each.id not in ids and each.name != self.roster.me]
-
-    async def meet(self, nodes: Iterable[Member | Replica]) -> bool:
-        """Exchange rosters with `nodes`. Return as soon as one has answered, or False if none does."""
-        tasks = [asyncio.create_task(exchange_rosters(self.messenger, self.roster, node)) for node in nodes]
-        try:
-            for task in asyncio.as_completed(tasks):
-                with suppress(CoterieError):
-                    await task
-                    return True
-            return False
-        finally:
-            await cancel_and_wait(tasks)
-
-    def _contacts(self) -> list[Member | Replica]:
-        known = [each for each in self.roster.records.values() if each.state is ReplicaState.ACTIVE]
-        return [*known, *self._strangers()]
-
-    async def refresh(self) -> None:
-        """On a mere caller, ask the nodes for the roster unless it is recent."""
-        members = self._membership.view.members
-        if self.sync is None and (self._time() > self._refreshed_at + _REFRESH_S or members != self._members):
-            asked = self._time()
-            async with self._refreshing:
-                if self._refreshed_at < asked:
-                    await self.meet(self._contacts())
-                    self._refreshed_at, self._members = self._time(), dict(members)
-                    self.messenger.channels.retain(each.address for each in self._contacts())
-
-    def is_down(self, record: Replica) -> bool:
-        """Return whether a request to a replica would probably fail."""
-        if self.sync is None:
-            return record.id not in self._membership.view.members
-        return record.name in self.sync.peers and self.sync.peers[record.name].failures > 0
-
     async def replicas(self) -> list[Replica]:
         """Return the nodes that keep replicas, including those that are cut off or stopped."""
-        await self.refresh()
+        await self.contacts.refresh()
         records = sorted(self.roster.records.items())
         return [record for _, record in records if record.state is not ReplicaState.FORGOTTEN]
 
@@ -280,7 +251,7 @@ class ReplicationBlock(Block):
         Raises `NotFound`, `Conflict` if the node is running, and `Unavailable` if no node answers.
         """
         record = await self._find(name)
-        if name == self.roster.me or await self.meet([record]):
+        if name == self.roster.me or await self.contacts.meet([record]):
             raise Conflict(f"{name} is running, so it would join again at once", hint="stop it first")
         self.roster.mark(name, ReplicaState.FORGOTTEN)
         await self._publish(f"{name} is forgotten")
@@ -295,7 +266,7 @@ class ReplicationBlock(Block):
         await self._publish(f"{name} is accepted")
 
     async def _find(self, name: str) -> Replica:
-        if self.sync is None and not await self.meet(self._contacts()):
+        if self.sync is None and not await self.contacts.meet(self.contacts.everybody()):
             raise Unavailable("no node with replicas answered", hint="start one", outcome=Outcome.NOT_APPLIED)
         if name not in self.roster.records:
             known = ", ".join(record.name for record in await self.replicas())
@@ -304,12 +275,12 @@ class ReplicationBlock(Block):
 
     async def _publish(self, news: str) -> None:
         await self._save_roster()
-        if self.sync is None and not await self.meet(self._contacts()):
+        if self.sync is None and not await self.contacts.meet(self.contacts.everybody()):
             raise Unavailable(f"no node confirmed that {news}", hint="try again")
 
     async def stored_bytes(self, tenant: str) -> int:
         """Return the size of one copy of a tenant's keys and values."""
-        access, total = Access(self), 0
+        access, total = Access(self.runtime, self.contacts, self.local), 0
         if self.storage is not None:
             await self.storage.flush()
         for name, each in self.maps.items():

@@ -10,27 +10,28 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
 from ...errors import NotHereYet
+from ...kernel import Runtime
 from ...kernel.sessions.session import Dependency, Session, open_session
 from ...ports.background import backoff_s
 from ...ports.context import current
 from .access import Access, Source
+from .contacts import Contacts
 from .frontier import Frontier
-from .local import Row, State
+from .local import LocalReplica, Row, State
 from .log import Mutator
 from .messenger import TIMEOUT_S, Messenger
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
-    from .maps import MergedMap
+from .spec import MapSpec
 
 __all__ = ["CausalAccess"]
 
 T = TypeVar("T")
+_InSession: TypeAlias = tuple[list[Dependency], bool, str, msgspec.Raw]
+"""What a session depends on, whether a replica must have that to answer, the question, and its body."""
 
 _RETRY_AFTER_S = 0.01
 """Lets a client's retry policy try another node, which may have the changes."""
@@ -40,48 +41,38 @@ _FIRST_WRITE = "borrow"
 
 
 class CausalAccess(Access):
-    """The binding of the causal maps."""
+    """The binding of the causal maps. A mere caller has no `frontier`."""
 
-    def __init__(self, block: ReplicationBlock) -> None:
-        super().__init__(block)
-        self._messenger = _SessionMessenger(block)
+    def __init__(
+        self, runtime: Runtime, contacts: Contacts, local: LocalReplica | None, frontier: Frontier | None
+    ) -> None:
+        super().__init__(runtime, contacts, local)
+        self._messenger = _SessionMessenger(runtime, contacts.messenger)
+        self._frontier = frontier
         self._time = asyncio.get_running_loop().time
-        self.frontier: Frontier | None = None
-        """None on a mere caller."""
+        if frontier is not None:
+            contacts.messenger.serve("session", _InSession, partial(_answer, frontier, contacts.messenger))
 
-    def host(self, frontier: Frontier) -> None:
-        """Use this node's own replica from now on, and answer the sessions of other processes from it."""
-        self.frontier, messenger = frontier, self._block.messenger
-
-        async def answer(request: tuple[list[Dependency], bool, str, msgspec.Raw]) -> object:
-            needed, required, question, body = request
-            if not (reached := frontier.has(needed)) and required:
-                raise frontier.behind()
-            await frontier.compact()
-            return await messenger.answer(question, body), frontier.dots(), reached
-
-        messenger.serve("session", tuple[list[Dependency], bool, str, msgspec.Raw], answer)
-
-    async def read(self, mapping: MergedMap[Any], key: str, quorum: int) -> State:
+    async def read(self, mapping: MapSpec[Any], key: str, quorum: int) -> State:
         return await self._run(partial(super().read, mapping, key, quorum), reads=True, alone=quorum == 1)
 
-    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
+    async def write(self, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int) -> State:
         return await self._run(partial(super().write, mapping, key, mutate, quorum), reads=False)
 
-    async def _cover(self, mapping: MergedMap[Any]) -> dict[Source, list[str]]:
+    async def _cover(self, mapping: MapSpec[Any]) -> dict[Source, list[str]]:
         return await self._run(partial(super()._cover, mapping), reads=True)
 
-    async def watch(self, mapping: MergedMap[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
+    async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:
         async with aclosing(super().watch(mapping, prefix)) as rows:
             async for row in rows:
-                if self.frontier is not None:
-                    await self.frontier.compact()
-                    _session().advance(self.frontier.dots())
+                if self._frontier is not None:
+                    await self._frontier.compact()
+                    _session().advance(self._frontier.dots())
                 yield row
 
     async def _run(self, work: Callable[[], Awaitable[T]], *, reads: bool, alone: bool = True) -> T:
         """Run `work` once a replica has caught up with the session. `alone`: one replica is enough."""
-        session, frontier = _session(), self.frontier
+        session, frontier = _session(), self._frontier
         needed, now = list(session.dependencies), self._time()
         # The caller should learn the reason before its deadline.
         deadline = current().deadline
@@ -113,18 +104,18 @@ class CausalAccess(Access):
 
     def _give_up(self, error: NotHereYet, *, stale: bool) -> None:
         if not stale:
-            self._block.counters.sessions_refused += 1
+            self._counters.sessions_refused += 1
             error.retry_after_s = _RETRY_AFTER_S
             raise error
-        self._block.counters.stale_reads += 1
+        self._counters.stale_reads += 1
 
 
 class _SessionMessenger(Messenger):
     """Asks each question within the session of the running code."""
 
-    def __init__(self, block: ReplicationBlock) -> None:
-        super().__init__(block.runtime)
-        self.counters, self.channels = block.counters, block.messenger.channels
+    def __init__(self, runtime: Runtime, plain: Messenger) -> None:
+        super().__init__(runtime)
+        self.counters, self.channels = plain.counters, plain.channels
 
     async def ask(
         self, node: Any, question: str, body: object, tp: type[T], timeout_s: float = TIMEOUT_S
@@ -141,6 +132,15 @@ class _SessionMessenger(Messenger):
         )
         session.advance(dots, needed if reached else ())
         return msgspec.msgpack.decode(reply, type=tp)
+
+
+async def _answer(frontier: Frontier, messenger: Messenger, request: _InSession) -> object:
+    """Answer the question of a `_SessionMessenger`."""
+    needed, required, question, body = request
+    if not (reached := frontier.has(needed)) and required:
+        raise frontier.behind()
+    await frontier.compact()
+    return await messenger.answer(question, body), frontier.dots(), reached
 
 
 def _session() -> Session:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from ...errors import AlreadyExists, CorruptData, InvalidConfiguration
@@ -26,15 +26,15 @@ def replicas_directory(app: str, config: NodeConfig) -> Path:
     return Path(config.data, f"{app}.replicas").absolute()
 
 
-async def open_storage(runtime: Runtime, families: Mapping[str, EncryptionKeys | None]) -> Storage:
+async def open_storage(
+    runtime: Runtime, families: Mapping[str, EncryptionKeys | None], now: Callable[[], float]
+) -> Storage:
     """Open the directory of the node's name. A node without a name takes the first free `unnamed-N`."""
     root, name = replicas_directory(runtime.app.name, runtime.config), runtime.config.name
     numbers = itertools.count(1)
     while True:
         folder = f"_{name}" if name.startswith(".") else name or f"unnamed-{next(numbers)}"
-        storage = Storage(
-            root / folder, families, entropy=runtime.ports.entropy, now=runtime.ports.clock.time
-        )
+        storage = Storage(root / folder, families, entropy=runtime.ports.entropy, now=now)
         try:
             await storage.open()
         except BaseException as error:

@@ -10,18 +10,16 @@ import asyncio
 import logging
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from ...errors import CoterieError, NotHereYet
 from ...kernel.sessions.session import Dependency
 from ...ports.repeats import Repeats
 from ..crdt import Delta, VersionVector
+from .contacts import Contacts
 from .history import Numbers
-from .roster import CAUSAL, IN_CAUSAL_LOG, ReplicaState
+from .registry import Registry
+from .roster import CAUSAL, ReplicaState
 from .sync import Synchronizer
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
 
 __all__ = ["Frontier"]
 
@@ -41,15 +39,17 @@ _MAX_MISSING = 10_000
 class Frontier:
     """Waits for what sessions depend on, and finds out when no replica has it."""
 
-    def __init__(self, block: ReplicationBlock, sync: Synchronizer) -> None:
-        self._block, self._sync, self._log = block, sync, sync.log(CAUSAL)
+    def __init__(self, contacts: Contacts, registry: Registry, sync: Synchronizer, any_map: str) -> None:
+        self._roster, self._messenger, self._registry = contacts.roster, contacts.messenger, registry
+        self._sync, self._log = sync, sync.log(CAUSAL)
+        self._empty_key = f"{any_map}/"  # No program can write it.
         self._time = asyncio.get_running_loop().time
         self._missing: set[Dependency] = set()
         self._lost: dict[Dependency, float] = {}  # Until when each counts as lost.
         self._wanted = asyncio.Event()
         self._compacted_at = float("-inf")
         self._repeats = Repeats()
-        block.messenger.serve("causal", object, self._report)
+        self._messenger.serve("causal", object, self._report)
 
     def dots(self) -> list[Dependency]:
         """Return dependencies that imply everything in this copy."""
@@ -84,7 +84,7 @@ class Frontier:
 
     def behind(self) -> NotHereYet:
         """Return the error for a session that is ahead of this copy."""
-        message = f"{self._block.roster.me} has not yet received changes that this session has seen"
+        message = f"{self._roster.me} has not yet received changes that this session has seen"
         hint = "try again or use another node; stale=True or the header Coterie-Stale allows stale reads"
         peers = self._sync.peers.items()
         if silent := [name for name, peer in peers if peer.failures and peer.record.declares(CAUSAL)]:
@@ -96,9 +96,8 @@ class Frontier:
         """Write an empty change if `dots` would make a long token."""
         rested = self._time() > self._compacted_at + _COMPACT_EVERY_S
         if len(self._log.raised_since(self._log.implied)) > (MAX_DOTS if rested else _TOKEN_DOTS):
-            name = next(name for name, each in self._block.maps.items() if each.layout == IN_CAUSAL_LOG)
             with suppress(CoterieError):
-                await self._log.write(f"{name}/", lambda entries, dot: (Delta(dot, ()), entries))
+                await self._log.write(self._empty_key, lambda entries, dot: (Delta(dot, ()), entries))
             self._compacted_at = self._time()
 
     async def search(self) -> None:
@@ -114,17 +113,17 @@ class Frontier:
 
     async def _find_lost(self, missing: list[Dependency]) -> list[Dependency]:
         """Return those that no replica has. Every replica must answer, and all must have the same roster."""
-        roster, peers = self._block.roster, self._sync.peers.values()
+        roster, peers = self._roster, self._sync.peers.values()
         if any(peer.failures and peer.record.state is ReplicaState.ACTIVE for peer in peers):
             return []
         # A stranger enters the roster, so that operators can see and forget it. Its own record outranks this.
-        roster.merge(each for each in await self._block.registry.read() if each.name != roster.me)
+        roster.merge(each for each in await self._registry.read() if each.name != roster.me)
         digest, everything = roster.digest, VersionVector()
         for peer in [each for each in self._sync.peers.values() if each.record.declares(CAUSAL)]:
             if peer.record.state is ReplicaState.STOPPED:  # It has handed off its writes, perhaps in vain.
                 missing = [each for each in missing if not each.verified]
                 continue
-            seen, theirs = await self._block.messenger.ask(peer.record, "causal", None, tuple[Numbers, int])
+            seen, theirs = await self._messenger.ask(peer.record, "causal", None, tuple[Numbers, int])
             if theirs != digest:
                 return []
             everything.join(seen)
@@ -137,7 +136,7 @@ class Frontier:
         self._lost = {each: until for each, until in recent if until > now}
         self._lost.update(dict.fromkeys(lost, now + _LOST_FOR_S))
         if real := sum(each.verified for each in lost):
-            self._block.counters.lost_dependencies += real
+            self._messenger.counters.lost_dependencies += real
             if self._repeats.admit("lost", now):
                 _log.warning(
                     "a session has seen changes of causal maps that no replica has, and continues without "
@@ -146,4 +145,4 @@ class Frontier:
 
     async def _report(self, _request: object) -> tuple[Numbers, int]:
         self._sync.wake(CAUSAL)
-        return self._log.seen, self._block.roster.digest
+        return self._log.seen, self._roster.digest

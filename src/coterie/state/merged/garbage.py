@@ -9,26 +9,26 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any
 
 import msgspec
 
 from ...errors import CoterieError, TooLarge, Unavailable
+from ...kernel import Runtime
 from ...ports.codec import ENCODER, record_decoder
 from ..crdt import VersionVector, collect, leaves_garbage, may_have_garbage, meet
+from .contacts import Contacts
 from .history import Numbers
 from .log import ReplicaLog
 from .messenger import TIMEOUT_S
 from .remote import LOAN_S
 from .roster import ReplicaState
+from .spec import MapSpec
 from .storage import Storage
 from .sync import Synchronizer
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
 
 __all__ = ["COLLECT_S", "Collector"]
 
@@ -104,44 +104,50 @@ class Collector:
 
     def __init__(
         self,
-        block: ReplicationBlock,
+        runtime: Runtime,
+        contacts: Contacts,
         storage: Storage,
         sync: Synchronizer,
+        *,
+        maps: Mapping[str, MapSpec[Any]],
+        edge_maps: Container[str],
         finish_loans: Callable[[], Awaitable[None]],
     ) -> None:
-        self._block, self._storage, self._sync, self._finish_loans = block, storage, sync, finish_loans
-        maps: dict[str, list[str]] = {}
-        for name, each in block.maps.items():
+        self._runtime, self._contacts, self._storage, self._sync = runtime, contacts, storage, sync
+        self._roster, self._messenger = contacts.roster, contacts.messenger
+        self._edge_maps, self._finish_loans = edge_maps, finish_loans
+        by_log: dict[str, list[str]] = {}
+        for name, each in maps.items():
             for log in each.logs if leaves_garbage(each.kind) else ():
-                maps.setdefault(log, []).append(name)
-        self._backlogs = [_Backlog(sync.log(log), names) for log, names in maps.items()]
+                by_log.setdefault(log, []).append(name)
+        self._backlogs = [_Backlog(sync.log(log), names) for log, names in by_log.items()]
         lock = (storage.directory / "lock").stat()
         self._lock = lock.st_ino, lock.st_ctime_ns
         self._writers = set(self._ended_writers())
-        block.messenger.serve("barrier", list[str], self._barrier)
+        self._messenger.serve("barrier", list[str], self._barrier)
 
     def _booted(self) -> float:
-        clock = self._block.runtime.ports.clock
+        clock = self._runtime.ports.clock
         return clock.time() - clock.boottime()
 
     def _ended_writers(self) -> list[int]:
         """Return the writers of earlier starts whose totals are safe to fold."""
         if "writers" not in self._storage.meta:
             return []
-        saved, roster = _read_writers(self._storage.meta["writers"]), self._block.roster
+        saved, roster = _read_writers(self._storage.meta["writers"]), self._roster
         if saved.lock == self._lock and abs(saved.booted - self._booted()) < _SAME_BOOT_S:
             return saved.ended + saved.active  # The kernel gave us their lock, so their process is gone.
         # This may be a copy, which looks like a reboot. The original may still be adding to its totals.
         # It may also be folding them, and only a peer that both must ask can prevent two folds.
         others = [each for each in roster.records.values() if each.state < ReplicaState.FORGOTTEN]
-        former_self = not self._block.runtime.config.name  # A node without a name still lists its last start.
+        former_self = not self._runtime.config.name  # A node without a name still lists its last start.
         if len(others) <= former_self:
             return []
         return saved.ended + (saved.active if self._storage.journal.sealed else [])
 
     async def run_round(self) -> None:
         """Collect what is stable by now. A log is skipped while one of its replicas does not answer."""
-        roster, due = self._block.roster, []
+        roster, due = self._roster, []
         for backlog in self._backlogs:
             log = backlog.log
             backlog.leading = roster.owners(log.name)[:1] == (roster.me,)
@@ -171,7 +177,7 @@ class Collector:
         logs = [self._sync.log(name) for name in names]
         before = [log.seen.copy() for log in logs]
         await self._finish_loans()
-        await self._sync.save_roster()  # Notices of quarantine must be durable before anything is collected.
+        await self._storage.save_roster(self._roster)  # Notices of quarantine must be durable first.
         await asyncio.gather(*(log.flush() for log in logs))
         return [
             Barrier(
@@ -179,25 +185,25 @@ class Collector:
                 after=log.seen.copy(),
                 used=sorted(self._writers.intersection(log.seen)),
                 active=[log.writer, log.lent_writer],
-                roster=self._block.roster.digest,
-                edges=log.name in self._block.edge_maps,
+                roster=self._roster.digest,
+                edges=log.name in self._edge_maps,
             )
             for log, seen in zip(logs, before, strict=True)
         ]
 
     async def _ask(self, logs: list[str]) -> dict[str, list[Barrier]]:
         """Return the barriers of the logs for which all replicas answer, and agree on who they are."""
-        roster, answers = self._block.roster, {log: list[Barrier]() for log in logs}
+        roster, answers = self._roster, {log: list[Barrier]() for log in logs}
         digest, failed = roster.digest, set[str]()
 
         async def ask(name: str) -> None:
-            record, messenger = roster.records[name], self._block.messenger
+            record, messenger = roster.records[name], self._messenger
             shared = [log for log in logs if record.declares(log)]
             barriers = []
             with suppress(CoterieError):
                 if name == roster.me:
                     barriers = await self._barrier(shared)
-                elif shared and not self._block.is_down(record):
+                elif shared and not self._contacts.is_down(record):
                     barriers = await messenger.ask(
                         record, "barrier", shared, list[Barrier], TIMEOUT_S + LOAN_S
                     )
@@ -211,7 +217,7 @@ class Collector:
         return {log: barriers for log, barriers in answers.items() if log not in failed}
 
     async def _collect(self, backlog: _Backlog, barriers: list[Barrier]) -> None:
-        log, epoch, roster = backlog.log, backlog.log.writer, self._block.roster
+        log, epoch, roster = backlog.log, backlog.log.writer, self._roster
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 for barrier in barriers:
@@ -244,7 +250,7 @@ class Collector:
             except (Unavailable, TooLarge):
                 backlog.note([key])
                 return
-            self._block.counters.collected += dot is not None
+            self._messenger.counters.collected += dot is not None
             if not all(stable.covers(entry[1:3]) for entry in entries):
                 backlog.note([key])
 

@@ -7,26 +7,26 @@ import heapq
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ...errors import Overloaded, Unavailable
+from ...kernel import Runtime
 from ...kernel.membership import MembershipBlock
 from ...kernel.telemetry import Family
 from ...kernel.telemetry.metrics import counter, counters, gauge, gauges
 from ...ports.background import Background
 from ..crdt import VersionVector, conflicts, is_absent, unpack
+from .contacts import Contacts
 from .history import Numbers
 from .log import ReplicaLog
 from .messenger import Counters
+from .peers import Peer
 from .roster import ReplicaState
 from .storage import Storage, family_of
-from .sync import Peer, Synchronizer
+from .sync import Synchronizer
 from .table import encode_rows
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
 
 __all__ = ["Backlog", "Census", "Inspector", "LogReport", "PeerReport", "ReplicaReport", "missing"]
 
@@ -89,14 +89,19 @@ class Inspector:
     """Answers `admin.replicas` and backups, and provides the metrics."""
 
     def __init__(
-        self, block: ReplicationBlock, storage: Storage, sync: Synchronizer, background: Background
+        self,
+        runtime: Runtime,
+        contacts: Contacts,
+        storage: Storage,
+        sync: Synchronizer,
+        background: Background,
     ) -> None:
-        messenger = block.messenger
-        self._clock = block.runtime.ports.clock
+        messenger = contacts.messenger
+        self._clock = runtime.ports.clock
         self._started = self._clock.time()
-        self._storage, self._sync, self._roster = storage, sync, block.roster
+        self._storage, self._sync, self._roster = storage, sync, contacts.roster
         self._counters, self._background = messenger.counters, background
-        self._membership = block.runtime.block(MembershipBlock).membership
+        self._membership = runtime.block(MembershipBlock).membership
         self._census: Census | None = None
         self._counted = self._rest_until = 0.0
         self._counting: asyncio.Task[None] | None = None

@@ -21,15 +21,15 @@ import msgspec
 from ...errors import CorruptData, Outcome, Overloaded, Unavailable
 from ...ports.codec import record_decoder
 
-__all__ = ["Journal", "Record", "sync_directory"]
+__all__ = ["Journal", "JournalRecord", "sync_directory"]
 
-Record: TypeAlias = tuple[str, bytes]
+JournalRecord: TypeAlias = tuple[str, bytes]
 """The name of a log, and what happened to it."""
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 MIN_CHECKPOINT_BYTES = 4 * 1024 * 1024
 _HEADER = struct.Struct("<III")
-_decode = record_decoder(list[Record], "a frame of a replica's journal")
+_decode = record_decoder(list[JournalRecord], "a frame of a replica's journal")
 
 
 class Journal:
@@ -49,7 +49,7 @@ class Journal:
         self._first = self._generation = self._end = self._checkpoint_bytes = 0
         self._descriptor = -1
         self._torn = self._closed = False
-        self._pending: list[tuple[Record, Callable[[], None], asyncio.Future[None]]] = []
+        self._pending: list[tuple[JournalRecord, Callable[[], None], asyncio.Future[None]]] = []
         self._pending_bytes = 0
         self._flusher: asyncio.Task[None] | None = None
         self._writing = asyncio.Lock()
@@ -74,7 +74,7 @@ class Journal:
             map(Path.exists, [*needed, self._path(self._first, "checkpoint")] if self._first else needed)
         )
 
-    def read(self) -> Iterator[Record]:
+    def read(self) -> Iterator[JournalRecord]:
         """Yield all records, without changing a file. It blocks. Raises `CorruptData` and `OSError`."""
         first = self._first = self._generation = max(self._generations("checkpoint"), default=0)
         journals = self._generations("journal")
@@ -86,7 +86,7 @@ class Journal:
             for generation in range(first, self._generation + 1):
                 yield from self._read(self._path(generation, "journal"), last=generation == self._generation)
 
-    def _read(self, path: Path, *, last: bool) -> Iterator[Record]:
+    def _read(self, path: Path, *, last: bool) -> Iterator[JournalRecord]:
         """Yield the records of a file. Only the `last` one may end with a write that a crash interrupted."""
         if not path.exists():
             raise CorruptData(f"{path.name} is missing")
@@ -111,7 +111,7 @@ class Journal:
         self._switch(self._generation, self._end)
         self._cut()
 
-    def append(self, record: Record, publish: Callable[[], None]) -> asyncio.Future[None]:
+    def append(self, record: JournalRecord, publish: Callable[[], None]) -> asyncio.Future[None]:
         """Queue a record. Once it is durable, `publish` is called, even if nobody waits any more."""
         if self._closed:
             raise Unavailable("the replica has stopped", outcome=Outcome.NOT_APPLIED)
@@ -181,7 +181,7 @@ class Journal:
             os.close(former)
         sync_directory(self.directory)
 
-    async def checkpoint(self, capture: Callable[[], Iterable[Record]]) -> None:
+    async def checkpoint(self, capture: Callable[[], Iterable[JournalRecord]]) -> None:
         """Replace the files by a checkpoint, while appends continue. Raises `OSError`.
 
         `capture` takes a snapshot of all that was published, and may encode its records lazily.
@@ -237,7 +237,7 @@ class Journal:
         return sorted(int(each.stem) for each in paths if each.suffix == f".{kind}" and each.stem.isdigit())
 
 
-def _frame(records: list[Record]) -> bytes:
+def _frame(records: list[JournalRecord]) -> bytes:
     body = msgspec.msgpack.encode(records)
     header = struct.pack("<II", len(body), crc32(body))
     return header + struct.pack("<I", crc32(header)) + body

@@ -12,7 +12,7 @@ import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
@@ -20,12 +20,10 @@ from ...errors import CorruptData, TooLarge, Unavailable
 from ...ports.codec import record_decoder
 from ..crdt import Delta, Dot, Entries, VersionVector, merge
 from .history import Change, History, Numbers
+from .receipts import Receipts
 from .roster import CAUSAL, describe_log
 from .table import Table, encode_rows, load_rows
 from .uploads import UPLOAD, Upload, read_upload
-
-if TYPE_CHECKING:
-    from .storage import Storage
 
 __all__ = ["CAUSAL", "MAX_DELTA_BYTES", "Change", "Mutator", "ReplicaLog", "encode_delta"]
 
@@ -69,10 +67,22 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode: Callable[[bytes], object] = record_decoder(_RECORD, "a record of a replica's journal")
 
 
+class Backing(Protocol):
+    """What the logs of one replica share. `Storage` documents the members."""
+
+    now: Callable[[], float]
+    on_write: Callable[[], None]
+    receipts: Receipts
+    bulk: asyncio.Lock
+
+    def new_writer(self) -> int: ...
+    def append(self, name: str, record: bytes, publish: Callable[[], None]) -> asyncio.Future[None]: ...
+
+
 class ReplicaLog:
     """This node's copy of one eventual map, of one partition of a map, or of all causal maps."""
 
-    def __init__(self, name: str, storage: Storage) -> None:
+    def __init__(self, name: str, storage: Backing) -> None:
         self.name: str = name
         self.listeners: list[Callable[[Collection[str]], None]] = []
         """Each is called with the keys that have changed, once the change is durable."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Generic, Literal, NoReturn, TypeVar
-from zlib import crc32
+from functools import partial
+from typing import Literal, NoReturn, TypeVar
 
 from ...errors import (
     InvalidArgument,
-    InvalidConfiguration,
     NotHereYet,
     Outcome,
     TooLarge,
@@ -19,18 +18,14 @@ from ...errors import (
 )
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
-from ...ports.codec import EncryptionKeys
 from ...ports.context import bound, current
-from ...ports.ranges import Range
-from ..crdt import Delta, Dot, Entries, Kind, Mergeable, delete, is_absent, kind_of
+from ..crdt import Delta, Dot, Entries, Mergeable, delete, is_absent
 from ..strong.maps import Item, MapChange
 from ..strong.transactions import in_transaction
 from .access import Access
+from .log import Mutator
 from .once import Once
-from .roster import IN_CAUSAL_LOG, PARTITIONS, logs_of
-
-if TYPE_CHECKING:
-    from .log import Mutator
+from .spec import MapSpec
 
 __all__ = ["MergedMap"]
 
@@ -40,7 +35,7 @@ MAX_KEY_BYTES = 1000
 _WATCH_ATTEMPTS = 6
 
 
-class MergedMap(Generic[M]):
+class MergedMap(MapSpec[M]):
     """A map from text to mergeable values. Every replica takes writes, also alone, and all of them converge.
 
     Declared with `app.map(name, type, consistency="eventual")`. Keys are non-empty text of up to 1,000 bytes.
@@ -51,35 +46,6 @@ class MergedMap(Generic[M]):
 
     Not promised: a read may be stale, and even with quorums it is not linearizable.
     """
-
-    def __init__(
-        self,
-        name: str,
-        tp: type[M],
-        *,
-        consistency: str = "eventual",
-        replicas: int = 0,
-        encrypt: EncryptionKeys | None = None,
-        per_tenant: bool = False,
-    ) -> None:
-        if consistency not in {"eventual", "causal"}:
-            raise InvalidConfiguration(
-                f"the consistency of the map {name!r} must be strong, eventual or causal, not {consistency!r}"
-            )
-        Range(1, 1000, or_zero=True).whole(f"replicas of the map {name!r}", replicas)
-        if replicas and consistency == "causal":
-            raise InvalidConfiguration(
-                f"the causal map {name!r} must be on every node", hint="remove replicas="
-            )
-        self.name: str = name
-        self.type: type[M] = tp
-        self.kind: Kind[M] = kind_of(tp)
-        self.consistency: str = consistency
-        self.replicas: int = replicas
-        self.encrypt: EncryptionKeys | None = encrypt
-        self.per_tenant: bool = per_tenant
-        self.layout: int = IN_CAUSAL_LOG if consistency == "causal" else replicas
-        self.logs: tuple[str, ...] = logs_of(name, self.layout)
 
     def __repr__(self) -> str:
         return f"MergedMap({self.name!r}, {self.kind.name})"
@@ -130,7 +96,8 @@ class MergedMap(Generic[M]):
         call, changed = current(), False
         if in_transaction():
             self.locate()
-        writer = (call.bindings.get(Once) if once and call.execution else None) or access
+        as_step = call.bindings.get(Once) if once and call.execution else None
+        write = access.write if as_step is None else partial(as_step.write, access)
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
@@ -146,7 +113,7 @@ class MergedMap(Generic[M]):
 
         try:
             with access.operations.begin("update", self.name, stored):
-                entries, _ = await writer.write(self, stored, noted, quorum)
+                entries, _ = await write(self, stored, noted, quorum)
         except BaseException as error:
             changed = changed and outcome_of(error) is not Outcome.NOT_APPLIED
             raise
@@ -192,10 +159,6 @@ class MergedMap(Generic[M]):
                 if failures >= _WATCH_ATTEMPTS or isinstance(error, NotHereYet):
                     raise
                 await asyncio.sleep(backoff_s(failures, first_s=0.1, longest_s=2))
-
-    def log_name(self, stored: str) -> str:
-        """Return the log that holds a stored key."""
-        return self.logs[crc32(stored.encode()) % PARTITIONS if self.replicas else 0]
 
     def _bound(self) -> tuple[Access, str]:
         """Return the running node's binding, and what the stored keys of the running code start with."""

@@ -47,7 +47,7 @@ class Counters(msgspec.Struct):
     possible_duplicates: int = 0
     """Interrupted steps that were repeated although a replica may have stored them."""
     collected: int = 0
-    """Writes that removed tombstones or history, or folded a counter."""
+    """Writes that removed tombstones, or folded a counter."""
     sessions_refused: int = 0
     stale_reads: int = 0
     lost_dependencies: int = 0

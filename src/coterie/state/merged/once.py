@@ -11,22 +11,21 @@ import asyncio
 import logging
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import CoterieError, Outcome, Unavailable
-from ...kernel import Execution, Step
+from ...kernel import Execution, Runtime, Step
 from ...ports.context import current, load_session, save_session
 from ...ports.store import Commit
 from ..crdt import Delta, Dot, Entries
 from ..strong.fencing import commit_fenced
 from .access import Access
+from .contacts import Contacts
+from .local import State
+from .log import Mutator
 from .receipts import new_receipt, time_of, with_receipt
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
-    from .local import State
-    from .log import Mutator
-    from .maps import MergedMap
+from .spec import MapSpec
+from .storage import Storage
 
 __all__ = ["Once"]
 
@@ -39,15 +38,16 @@ RESTART_S = 15.0
 class Once:
     """A node has this in its `bindings`, by this type."""
 
-    def __init__(self, block: ReplicationBlock) -> None:
-        self._block, self._ports = block, block.runtime.ports
+    def __init__(self, runtime: Runtime, contacts: Contacts, storage: Storage) -> None:
+        self._ports, self._contacts, self._storage = runtime.ports, contacts, storage
         self._writing: set[bytes] = set()
-        block.messenger.serve("receipt", bytes, self._has)
+        contacts.messenger.serve("receipt", bytes, self._has)
 
-    async def write(self, mapping: MergedMap[Any], key: str, mutate: Mutator, quorum: int) -> State:
-        """Like `Access.write`. If an earlier attempt has made the change, return the current state."""
+    async def write(
+        self, access: Access, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int
+    ) -> State:
+        """Like `access.write`. If an earlier attempt has made the change, return the current state."""
         call = current()
-        access = call.bindings[Access, mapping]
         execution: Execution = call.execution
         # The name of a step is not encrypted.
         begun = await execution.step(f"update {mapping.name if mapping.encrypt else key}")
@@ -85,21 +85,21 @@ class Once:
             error.outcome = outcome
             raise
 
-    async def _find(self, mapping: MergedMap[Any], key: str, receipt: bytes) -> list[str]:
+    async def _find(self, mapping: MapSpec[Any], key: str, receipt: bytes) -> list[str]:
         """Return the nodes that have stored a receipt. Warn if there are none, but some cannot tell."""
-        block, roster = self._block, self._block.roster
+        roster, messenger = self._contacts.roster, self._contacts.messenger
 
         async def ask(name: str) -> str:
             with suppress(Unavailable):
                 if name == roster.me:
                     return await self._has(receipt)
-                if not block.is_down(roster.records[name]):
-                    return await block.messenger.ask(roster.records[name], "receipt", receipt, str)
+                if not self._contacts.is_down(roster.records[name]):
+                    return await messenger.ask(roster.records[name], "receipt", receipt, str)
             return "maybe"
 
         # A node that was killed is often back within seconds.
         now = asyncio.get_running_loop().time
-        age_s = max(0, block.clock.now() - time_of(receipt))
+        age_s = max(0, messenger.clock.now() - time_of(receipt))
         until = now() + min(RESTART_S - age_s, ((current().deadline or math.inf) - now()) / 2)
         while True:
             names = roster.sharers(mapping.log_name(key))
@@ -110,7 +110,7 @@ class Once:
                 break
             await asyncio.sleep(0.25)
         if unsure and not found:
-            block.counters.possible_duplicates += 1
+            messenger.counters.possible_duplicates += 1
             _log.warning(
                 "an update of %s may count twice: it was interrupted, and %s cannot say if it was stored",
                 mapping.name if mapping.encrypt else repr(key), ", ".join(unsure),
@@ -118,8 +118,7 @@ class Once:
         return found
 
     async def _has(self, receipt: bytes) -> str:
-        storage, writing = self._block.storage, receipt in self._writing
-        assert storage is not None  # noqa: S101 - only nodes run executions
+        storage, writing = self._storage, receipt in self._writing
         await storage.flush()  # A cancelled write may still be on its way to the disk.
         if receipt in storage.receipts:
             return "yes"

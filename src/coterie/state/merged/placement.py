@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,12 +19,10 @@ from ...errors import CoterieError
 from ...ports.codec import ENCODER, record_decoder
 from .directories import has_import
 from .log import ReplicaLog
+from .peers import Peers
 from .registry import Registry
 from .roster import ReplicaState, Roster, claims_of
 from .storage import Storage
-
-if TYPE_CHECKING:
-    from .sync import Synchronizer
 
 __all__ = ["Placement"]
 
@@ -37,9 +34,9 @@ class Placement:
     """This node's part in that, for the partitions `logs`."""
 
     def __init__(
-        self, sync: Synchronizer, storage: Storage, roster: Roster, registry: Registry, logs: list[str]
+        self, peers: Peers, storage: Storage, roster: Roster, registry: Registry, logs: list[str]
     ) -> None:
-        self._sync, self._storage, self._roster, self._registry = sync, storage, roster, registry
+        self._peers, self._storage, self._roster, self._registry = peers, storage, roster, registry
         self._logs = logs
         self._saving = asyncio.Lock()
         self._changed = asyncio.Event()
@@ -55,7 +52,7 @@ class Placement:
     @property
     def is_known(self) -> bool:
         """Whether the holders know that this node runs. Otherwise no read would look here for hints."""
-        views = (peer.views.get(name) for peer in self._sync.peers.values() for name in self._logs)
+        views = (peer.views.get(name) for peer in self._peers.values() for name in self._logs)
         return bool(self._complete) or any(view and view.complete for view in views)
 
     @property
@@ -92,7 +89,7 @@ class Placement:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while any(map(self._can_move, self.moving)):
-                    self._sync.survey()
+                    self._peers.survey()
                     await asyncio.sleep(pause_s := pause_s * 2)
                     await self.release()
 
@@ -101,7 +98,7 @@ class Placement:
         return bool(nodes) and all(map(self._answers, nodes))
 
     def _answers(self, node: str) -> bool:
-        return node not in self._sync.peers or not self._sync.peers[node].failures
+        return not self._peers.is_failing(node)
 
     def _enough(self, name: str) -> int:
         """Return how many complete copies together have every write with a quorum."""
@@ -130,28 +127,28 @@ class Placement:
         return name in self._complete or "#" not in name
 
     def _has_caught_up(self, name: str) -> bool:
-        roster, seen = self._roster, self._sync.log(name).seen
+        roster, log = self._roster, self._storage.log(name)
         if not self._owns(name):
             return False
-        views = [self._sync.agreed(each, name) for each in roster.holders(name) if each != roster.me]
-        merged = [view for view in views if view and seen.dominates(view.seen)]
+        views = [self._peers.agreed(each, name) for each in roster.holders(name) if each != roster.me]
+        merged = [view for view in views if view and log.seen.dominates(view.seen)]
         sources = sum(view.complete for view in merged)
         if len(merged) < len(views):
-            return sources >= self._enough(name) and self._sync.is_current(name)
+            return sources >= self._enough(name) and self._peers.is_current(log)
         if sources:
             return True
         # The partition looks new. But a replica that this node has never met may have it.
         revision, earlier = roster.revision, self._registry.earlier
         if not has_import(self._storage):  # A backup stands in for the replicas that it was taken from.
             roster.merge(earlier or ())
-        return earlier is not None and revision == roster.revision and self._sync.is_current(name)
+        return earlier is not None and revision == roster.revision and self._peers.is_current(log)
 
     async def release(self) -> None:
         """Give up the claims that the owners have taken over, and save the claims and the roster."""
         with suppress(CoterieError):  # A node with a full disk keeps its claims.
             async with self._saving:
-                await self._sync.save_roster()
-                released = [name for name in self.moving if self._is_taken_over(self._sync.log(name))]
+                await self._storage.save_roster(self._roster)
+                released = [name for name in self.moving if self._is_taken_over(self._storage.log(name))]
                 self._complete.difference_update(released)
                 if self._logs or "partitions" in self._storage.meta:
                     saved = sorted(self.claimed), sorted(self._complete)
@@ -161,7 +158,7 @@ class Placement:
                 self._claim()
 
     def _is_taken_over(self, log: ReplicaLog) -> bool:
-        views = [self._sync.agreed(each, log.name) for each in self.successors(log.name)]
+        views = [self._peers.agreed(each, log.name) for each in self.successors(log.name)]
         if not log.seen and log.name not in self._complete:
             return not self._owns(log.name)
         # With too few owners, this copy may be the only one of a write with a quorum.

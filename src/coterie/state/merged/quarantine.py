@@ -9,18 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import Any
 
 from ...errors import CoterieError, Unavailable
 from ..crdt import meets_collected, unpack
+from .contacts import Contacts
 from .log import ReplicaLog
 from .remote import RemoteReplica
 from .roster import Roster
+from .spec import MapSpec
 from .storage import Storage
 from .sync import Synchronizer
-
-if TYPE_CHECKING:
-    from .block import ReplicationBlock
 
 __all__ = ["Quarantine", "explanation"]
 
@@ -44,9 +44,11 @@ def explanation(roster: Roster, node: str) -> str:
 class Quarantine:
     """The returning node's side."""
 
-    def __init__(self, block: ReplicationBlock, storage: Storage, sync: Synchronizer) -> None:
+    def __init__(
+        self, maps: Mapping[str, MapSpec[Any]], contacts: Contacts, storage: Storage, sync: Synchronizer
+    ) -> None:
         self._problem = ""
-        self._block, self._storage, self._sync = block, storage, sync
+        self._maps, self._contacts, self._storage, self._sync = maps, contacts, storage, sync
 
     async def watch(self) -> None:
         """Wait a moment, then review. A review reads all keys, so one that has failed is repeated slowly."""
@@ -55,10 +57,10 @@ class Quarantine:
 
     async def review(self) -> None:
         """Release the maps in which this node has nothing harmful."""
-        block, roster = self._block, self._block.roster
+        roster = self._contacts.roster
         me, findings = roster.records[roster.me], list[str]()
         for name in roster.quarantined_maps(me):
-            logs = list(map(self._sync.log, block.maps[name].logs))
+            logs = list(map(self._sync.log, self._maps[name].logs))
             if not self._problem:
                 self._sync.placement.distrust()
                 for log in logs:  # Further additions must not continue a counter's total, which may be reset.
@@ -77,11 +79,11 @@ class Quarantine:
 
     async def _harmful_keys(self, log: ReplicaLog, name: str) -> list[str]:
         """Return the first few keys of a map whose unsent writes depend on something that was collected."""
-        block, roster, found = self._block, self._block.roster, list[str]()
+        contacts, roster, found = self._contacts, self._contacts.roster, list[str]()
         table, we_saw = log.snapshot()
         holders = (roster.records[each] for each in roster.holders(log.name))
         peer = next(
-            (RemoteReplica(each, block.messenger) for each in holders if not block.is_down(each)), None
+            (RemoteReplica(each, contacts.messenger) for each in holders if not contacts.is_down(each)), None
         )
         they_saw = None
         for count, (key, packed) in enumerate(table.items(f"{name}/"), 1):

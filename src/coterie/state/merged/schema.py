@@ -8,16 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import reduce
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import InvalidConfiguration, Unavailable
 from ...ports.codec import ENCODER, record_decoder
 from ..crdt.shapes import Shape, mismatch, shape_of, with_fields_of
 from .roster import IN_CAUSAL_LOG, Replica, Roster
+from .spec import MapSpec
 from .storage import Storage
-
-if TYPE_CHECKING:
-    from .maps import MergedMap
 
 __all__ = ["check_layout", "check_stored", "check_types", "incompatible"]
 
@@ -33,7 +31,7 @@ def incompatible(name: str, other: str, reason: str) -> InvalidConfiguration:
     )
 
 
-def check_layout(maps: Mapping[str, MergedMap[Any]], other: Replica, where: str) -> None:
+def check_layout(maps: Mapping[str, MapSpec[Any]], other: Replica, where: str) -> None:
     """Raise `InvalidConfiguration` if a node declared a map with another consistency or partitioning."""
     for name, each in maps.items():
         ours, theirs = _layout(each.layout), _layout(other.maps.get(name, each.layout))
@@ -52,7 +50,7 @@ def _layout(replicas: int) -> str:
 
 
 async def check_types(
-    maps: Mapping[str, MergedMap[Any]], storage: Storage, roster: Roster, running: Iterable[Replica]
+    maps: Mapping[str, MapSpec[Any]], storage: Storage, roster: Roster, running: Iterable[Replica]
 ) -> dict[str, Shape]:
     """Record and return the shape of each map. Raises `InvalidConfiguration`."""
     stored, nodes, shapes = _stored(storage), list(running), {}

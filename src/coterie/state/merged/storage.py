@@ -8,17 +8,19 @@ import itertools
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from ...errors import AlreadyExists, CorruptData, InvalidConfiguration, Unavailable
+from ...errors import AlreadyExists, CorruptData, CoterieError, InvalidConfiguration, Unavailable
 from ...ports import Entropy
+from ...ports.codec import ENCODER
 from ...ports.codec.encryption import EncryptionKeys, MissingKey, key_id
 from ...ports.forks import keep_from_children, return_to_children
-from .journal import Journal, Record, sync_directory
+from .journal import Journal, JournalRecord, sync_directory
 from .log import ReplicaLog
 from .receipts import Receipts
-from .roster import describe_log
+from .roster import Roster, describe_log
 
 __all__ = ["Storage", "family_of", "is_in_use"]
 
@@ -63,10 +65,11 @@ class Storage:
         """Joins and checkpoints run one at a time."""
         self.journal: Journal = Journal(directory, self._roll_back)
         self._entropy = entropy
-        self._undeclared: list[Record] = []
+        self._undeclared: list[JournalRecord] = []
         self.key_ids: set[tuple[str, bytes]] = set()
         """The encryption keys that the files need, each with its family."""
         self._lock = -1
+        self._saved_roster = -1  # Its revision.
 
     def new_writer(self) -> int:
         """Return a writer id that nobody has used. Those from 2**62 up belong to edge nodes."""
@@ -143,6 +146,14 @@ class Storage:
         if self.meta.get(key) != value:
             await self.journal.append((_META + key, value), partial(self.meta.__setitem__, key, value))
 
+    async def save_roster(self, roster: Roster) -> None:
+        """Return once the latest `roster` is on disk, or the disk has failed: the node still serves reads."""
+        with suppress(CoterieError):
+            while self._saved_roster != (revision := roster.revision) and roster.me in roster.records:
+                saved = ENCODER.encode((roster.me, list(roster.records.values())))
+                await self.put_meta("roster", saved)
+                self._saved_roster = revision
+
     def limit_history(self) -> None:
         """Drop the oldest changes if they take too much memory. A peer that lacks them gets the state."""
         total = sum(log.history.size for log in self.logs.values())
@@ -182,7 +193,7 @@ class Storage:
                 raise Unavailable(f"no checkpoint can be written to {self.directory}: {error}") from error
             self.key_ids -= replaced
 
-    def capture(self) -> Iterator[Record]:
+    def capture(self) -> Iterator[JournalRecord]:
         """Return records that restore the state of this moment."""
         meta = [(_META + key, value) for key, value in self.meta.items()]
         meta.append((_RECEIPTS, b"".join(self.receipts)))
@@ -190,7 +201,7 @@ class Storage:
         records = (self._encrypted(name, record) for name, records in logs for record in records)
         return itertools.chain(meta, self._undeclared, records)
 
-    def _encrypted(self, name: str, record: bytes) -> Record:
+    def _encrypted(self, name: str, record: bytes) -> JournalRecord:
         if keys := self.families[family := family_of(name)]:
             record = keys.encrypt(record, f"replica/{family}", name, self._entropy.secret)
         self.key_ids.add((family, key_id(record)))

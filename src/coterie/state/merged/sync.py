@@ -11,8 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
@@ -21,16 +19,17 @@ from ...errors import CoterieError, Outcome, Unavailable
 from ...kernel import Runtime
 from ...ports.background import Background, backoff_s, wait_at_most
 from ..crdt import VersionVector, meet
+from .contacts import Contacts
 from .history import Change, Numbers
 from .log import ReplicaLog
-from .messenger import Addressed, Messenger
+from .peers import Peer, Peers, View
 from .placement import Placement
 from .registry import Registry
-from .roster import Replica, ReplicaState, Roster, describe_log, digest_of
+from .roster import ReplicaState, describe_log, digest_of
 from .storage import Storage
 from .transfer import Transfers
 
-__all__ = ["Peer", "Synchronizer", "exchange_rosters"]
+__all__ = ["Synchronizer"]
 
 _log = logging.getLogger("coterie.replication")
 _BATCH_BYTES = 384 * 1024
@@ -76,99 +75,33 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     time_ms: int
 
 
-@dataclass(slots=True)
-class _View:
-    """What is known of a peer's copy of a log."""
-
-    epoch: int = 0
-    revision: int = 0
-    seen: VersionVector = field(default_factory=VersionVector)
-    complete: bool = False
-    agreed_at: int = -1
-    """The revision of this node's roster that the peer shared when it last reported."""
-    level_at: int = -1
-    """The revision of this node's log at which the peer had all of it."""
-    refusal: str = ""
-
-
-@dataclass(slots=True)
-class Peer:
-    """Another node that keeps replicas."""
-
-    record: Replica
-    reachable: bool = False
-    failures: int = 0
-    """How many requests in a row have failed."""
-    problem: str = ""
-    contact_at: float | None = None
-    """When it last answered, in seconds since 1970."""
-    clock_offset_s: float | None = None
-    """How far its clock is ahead of this node's."""
-    clock_origin_s: float = 0
-    """See `CheckedClock`."""
-    views: dict[str, _View] = field(default_factory=dict[str, _View])
-    survey: bool = True
-    """Whether the next request asks for all its version vectors."""
-    digest: int = 0
-    work: asyncio.Event = field(default_factory=asyncio.Event)
-    retry: asyncio.Event = field(default_factory=asyncio.Event)
-    transfer: asyncio.Task[None] | None = None
-
-    def vector(self, log: str) -> VersionVector | None:
-        """Return what it has durably stored of a log, as far as this node knows; None if it has not said."""
-        return self.views[log].seen if log in self.views else None
-
-    def lacks(self, log: ReplicaLog) -> bool:
-        """Return whether this node has changes that the peer has not confirmed."""
-        view = self.views.get(log.name)
-        if view is None:
-            return bool(log.seen)
-        if view.level_at != log.revision and view.seen.dominates(log.raised_since(view.level_at)):
-            view.level_at = log.revision
-        return view.level_at != log.revision
-
-
-async def exchange_rosters(messenger: Messenger, roster: Roster, node: Addressed) -> bool:
-    """Merge `roster` with that of a node, on both sides. Return whether they are equal now."""
-    theirs = await messenger.ask(node, "roster", list(roster.records.values()), list[Replica])
-    roster.merge(theirs)
-    return {each.name: each for each in theirs} == roster.records
-
-
 class Synchronizer:
     """Keeps the logs `names` of this node and of its peers the same."""
 
     def __init__(
-        self,
-        runtime: Runtime,
-        storage: Storage,
-        roster: Roster,
-        messenger: Messenger,
-        *,
-        registry: Registry,
-        names: Iterable[str],
+        self, runtime: Runtime, storage: Storage, contacts: Contacts, registry: Registry, names: Iterable[str]
     ) -> None:
-        self.peers: dict[str, Peer] = {}
+        roster, messenger = contacts.roster, contacts.messenger
+        self.peers: Peers = contacts.peers
         self.holds: list[Callable[[str], Iterable[VersionVector]]] = []
         """Each returns further vectors that `stable` must respect for a log."""
         self.progress: asyncio.Event = asyncio.Event()
         """Wakes its waiters whenever a request to a peer has ended."""
         self._clock = runtime.ports.clock
         self._storage = storage
+        self._contacts = contacts
         self._roster = roster
         self._messenger = messenger
         self._logs = {name: storage.log(name) for name in names}
         self._background = Background(runtime.ports.entropy.random)
         self._transfers = Transfers(messenger, self.log, self._background)
         self._rounds = 0
-        self._saved_roster = -1
         self._recent: dict[str, VersionVector] = {}  # The vectors at the last round, and at the one before.
         self._overdue: dict[str, VersionVector] = {}
-        self._caught_up: dict[str, int] = {}  # The epoch in which a log has caught up.
         partitions = [name for name in self._logs if "#" in name]
-        self.placement: Placement = Placement(self, storage, roster, registry, partitions)
+        self.placement: Placement = Placement(self.peers, storage, roster, registry, partitions)
         roster.on_dismissal = self.placement.distrust
-        storage.on_write = self._wake_peers
+        storage.on_write = self.peers.wake
         messenger.serve("sync", Request, self._answer)
 
     def log(self, name: str) -> ReplicaLog:
@@ -181,37 +114,10 @@ class Synchronizer:
 
     def follow_roster(self) -> None:
         """Start to talk to new peers, stop for forgotten ones, and tell all of the change."""
-        known, self.peers = self.peers, {}
-        for name, record in self._roster.records.items():
-            if name != self._roster.me and record.state is not ReplicaState.FORGOTTEN:
-                peer = self.peers[name] = known.get(name) or Peer(record)
-                peer.record, peer.survey = record, True
-                if name not in known:
-                    self._background.run(f"replication to {name}", partial(self._serve_peer, peer))
-        for peer in known.values():
-            peer.retry.set()
-            peer.work.set()
+        for peer in self.peers.follow_roster():
+            self._background.run(f"replication to {peer.record.name}", partial(self._serve_peer, peer))
         self._messenger.channels.retain(peer.record.address for peer in self.peers.values())
         self.placement.follow_roster()
-
-    async def save_roster(self) -> None:
-        """Return once the current roster is on disk, or the disk has failed: the node still serves reads."""
-        roster = self._roster
-        with suppress(CoterieError):
-            while self._saved_roster != (revision := roster.revision) and roster.me in roster.records:
-                saved = msgspec.msgpack.encode((roster.me, list(roster.records.values())))
-                await self._storage.put_meta("roster", saved)
-                self._saved_roster = revision
-
-    def survey(self) -> None:
-        """Ask all peers for their version vectors."""
-        for peer in self.peers.values():
-            peer.survey = True
-        self._wake_peers()
-
-    def _wake_peers(self) -> None:
-        for peer in self.peers.values():
-            peer.work.set()
 
     def wake(self, *logs: str) -> None:
         """Send peers all that they lack of `logs`, by default of all logs, without waiting for a round."""
@@ -219,7 +125,7 @@ class Synchronizer:
             self._overdue[name] = self._recent[name] = self.log(name).seen.copy()
         for peer in self.peers.values():
             peer.retry.set()
-        self._wake_peers()
+        self.peers.wake()
 
     def digest(self) -> int:
         """Return a number that changes whenever one of this node's version vectors does."""
@@ -238,7 +144,7 @@ class Synchronizer:
                 peer.survey = True
                 peer.work.set()
         if self.placement.moving:
-            self.survey()
+            self.peers.survey()
         for name, log in self._logs.items():
             self.is_current(name)
             if log.history.size:
@@ -265,27 +171,16 @@ class Synchronizer:
 
     def is_current(self, name: str) -> bool:
         """Return whether this copy has caught up once with the peers that answer."""
-        log = self.log(name)
-        if self._roster.me not in self._roster.holders(name):
-            self._caught_up.pop(name, None)
-        elif self._caught_up.get(name) != log.writer:
-            peers = [peer for peer in self.peers.values() if not peer.failures]
-            peers = [peer for peer in peers if not self._roster.quarantined(peer.record.name, name)]
-            if all(peer.reachable and log.seen.dominates(peer.vector(name) or {}) for peer in peers):
-                self._caught_up[name] = log.writer
-        return self._caught_up.get(name) == log.writer
-
-    def agreed(self, node: str, log: str) -> _View | None:
-        """Return a peer's last report of a log, if the peer had this node's current roster at the time."""
-        view = self.peers[node].views.get(log) if node in self.peers else None
-        return view if view and view.agreed_at == self._roster.revision else None
+        return self.peers.is_current(self.log(name))
 
     def handed_off(self, log: ReplicaLog) -> bool:
         """Return whether the log belongs to other nodes, which agree that it does, and have all of it."""
         owners = self.placement.successors(log.name)
         return bool(log.seen and owners and log.name not in self.placement.claimed) and all(
             # Two nodes with different rosters could each leave the log to the other.
-            self.agreed(name, log.name) and self.peers[name].reachable and not self.peers[name].lacks(log)
+            self.peers.agreed(name, log.name)
+            and self.peers[name].reachable
+            and not self.peers[name].lacks(log)
             for name in owners
         )
 
@@ -330,7 +225,7 @@ class Synchronizer:
 
     def _request(self, peer: Peer) -> Request:
         if peer.survey:
-            views = ((name, peer.views.get(name) or _View()) for name in self._logs)
+            views = ((name, peer.views.get(name) or View()) for name in self._logs)
             logs = {name: Push(view.epoch, view.revision, []) for name, view in views}
             return Request(self._roster.me, logs)
         logs, owed = {}, list(self._owed(peer))
@@ -352,7 +247,7 @@ class Synchronizer:
                 peer.transfer = self._background.run(f"sending the state of {log}", sending)
         return Request(self._roster.me, logs, self._roster.digest)
 
-    async def _send_state(self, peer: Peer, view: _View, log: ReplicaLog) -> None:
+    async def _send_state(self, peer: Peer, view: View, log: ReplicaLog) -> None:
         try:
             if await self._transfers.send(log, peer.record, self._storage.new_writer()):
                 peer.survey = True
@@ -372,14 +267,14 @@ class Synchronizer:
         peer.clock_origin_s = peer.contact_at + peer.clock_offset_s - self._clock.boottime()
         agreed, ask_again = reply.roster == self._roster.digest, False
         if not agreed:  # First: no write may count a confirmation but miss a claim that came before it.
-            ask_again = await exchange_rosters(self._messenger, self._roster, peer.record)
+            ask_again = await self._contacts.exchange_rosters(peer.record)
         for name in request.logs:
             if (report := reply.logs.get(name)) is None or self._roster.mismatched(peer.record, name):
                 peer.views.pop(name, None)
                 continue
             view = peer.views.get(name)
             if view is None or view.epoch != report.epoch:
-                view = peer.views[name] = _View(report.epoch)
+                view = peer.views[name] = View(report.epoch)
                 peer.survey = True  # It may have restarted with other types, which its roster shows.
                 self._overdue[name] = self._recent[name] = self._logs[name].seen.copy()
             view.seen.join(report.raised)
@@ -414,7 +309,7 @@ class Synchronizer:
         sender = peer if request.roster == self._roster.digest else None
         results = await asyncio.gather(*(self._take(sender, log, pushes[log]) for log in taken))
         if self.placement.claimed:  # A new holder relies on this node to remember its claim after a crash.
-            await self.save_roster()
+            await self._storage.save_roster(self._roster)
         refusals, reports = dict(zip(taken, results, strict=True)), {}
         for log, push in pushes.items():
             raised = log.raised_since(push.revision if push.epoch == log.writer else 0)
