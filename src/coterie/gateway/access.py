@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import hmac
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from ..errors import PermissionDenied
+from ..kernel import Runtime
+from ..kernel.rules import Action
 from .config import GatewayConfig
 from .exchange import Exchange, ResponseHeaders
 from .guard import RequestGuard
 from .problems import HttpError
 from .request import Headers
-
-if TYPE_CHECKING:
-    from ..kernel import Runtime
-    from ..kernel.rules import Action
 
 __all__ = ["OPEN_PATHS", "Access", "check_same_site", "unauthorized"]
 

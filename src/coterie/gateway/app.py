@@ -10,7 +10,6 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -24,10 +23,13 @@ from ..ports.bindings import Bindings
 from ..ports.context import Call, Metadata, trace_ids
 from ..ports.usage import Usage
 from .access import OPEN_PATHS, Access
+from .authentication import AuthenticatingAccess
 from .backend import Backend
 from .config import GatewayConfig
+from .edges import serve_edge
 from .exchange import EDGE, JSON, TOPICS, Exchange, ResponseHeaders, WebSocketExchange
 from .guard import RequestGuard
+from .operators import Console
 from .pages import Pages
 from .problems import PROBLEM_HEADERS, Problem, internal_problem, problem_of
 from .request import (
@@ -44,9 +46,6 @@ from .request import (
 from .streams import send_stream
 from .topics import TopicStreams
 from .tracing import end_span, start_span
-
-if TYPE_CHECKING:
-    from .operators import Console
 
 __all__ = ["Gateway", "create_asgi"]
 
@@ -192,8 +191,6 @@ class Gateway:
             await self.topics.answer(exchange, guard, receive)
             return
         if method is None and exchange.path == EDGE:
-            from .edges import serve_edge
-
             await serve_edge(self._runtime, self._access, exchange, guard, receive, config=self._config)
             return
         self._admit(guard)
@@ -240,8 +237,6 @@ class Gateway:
         if self.console_off or self._runtime is None:
             raise NotFound("the console is off", hint=self.console_off)
         if self._console is None:
-            from .operators import Console
-
             self._console = Console(self._runtime, self._config, self._access)
         return self._console
 
@@ -332,8 +327,6 @@ def _access(config: GatewayConfig, runtime: Runtime | None, *, mounted: bool) ->
         return Access(config, runtime)
     if runtime is None:
         raise InvalidConfiguration("oidc, api_keys, login and client_ca need the runtime of a node")
-    from .authentication import AuthenticatingAccess
-
     return AuthenticatingAccess(config, runtime)
 
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from ..calls.services.spec import MethodSpec, ServiceSpec
+from ..events import Subscription, Topic
+from ..events.reading import Tail
+from ..kernel.sessions.session import Session
 from ..kernel.telemetry import Family
 from ..ports import Clock, Entropy
 from ..ports.context import Metadata
-
-if TYPE_CHECKING:
-    from ..events import Subscription, Topic
-    from ..events.reading import Tail
-    from ..kernel.sessions.session import Session
 
 __all__ = ["Backend", "DeclaredErrors"]
 

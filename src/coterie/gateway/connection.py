@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import TYPE_CHECKING, cast
+from typing import cast
 from urllib.parse import unquote
 
 import h11
@@ -18,16 +18,16 @@ import msgspec
 from ..errors import Overloaded
 from ..ports.background import wait_at_most
 from ..ports.forks import own_descriptor, return_to_children
+from ..ports.repeats import Repeats
 from .app import Gateway
+from .config import GatewayConfig
 from .exchange import DRAINS, EDGE, PEER, TOPICS, ResponseHeaders
-from .floods import host_of
+from .floods import SilentConnections, host_of
 from .problems import PROBLEM_HEADERS, HttpError, Problem, coterie_problem, http_problem
 from .request import Message, Scope
+from .websocket import WebSocket
 
-if TYPE_CHECKING:
-    from .server import Connections
-
-__all__ = ["HttpConnection"]
+__all__ = ["Connections", "HttpConnection"]
 
 _log = logging.getLogger("coterie.gateway")
 _READ_BYTES = 16 * 1024
@@ -52,6 +52,26 @@ a folded line, and a list of lengths."""
 @functools.lru_cache(maxsize=16)
 def _date(time_s: float) -> bytes:
     return formatdate(time_s, usegmt=True).encode()
+
+
+class Connections:
+    """What all connections of a server share: limits, counters, and the app."""
+
+    def __init__(self, config: GatewayConfig, app: Gateway) -> None:
+        self.config = config
+        self.app = app
+        self.open: set[HttpConnection] = set()
+        self.silent: SilentConnections[HttpConnection] = SilentConnections()
+        self.repeats: Repeats = Repeats()
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.changed: asyncio.Event = asyncio.Event()
+        """Set when a connection is lost."""
+        self.time_s: float = 0.0
+        """The wall clock, about once a second."""
+        self.draining = False
+        self.malformed = 0
+        self.refused = 0
+        self.overdue = 0
 
 
 class HttpConnection(asyncio.BufferedProtocol):
@@ -363,8 +383,6 @@ class _Upgrade(_Request):
     """A request for a WebSocket. Until the app accepts it, it can be refused like any other request."""
 
     def __init__(self, connection: HttpConnection, scope: Scope, head: h11.Request) -> None:
-        from .websocket import WebSocket
-
         super().__init__(connection, {**scope, "type": "websocket"})
         self._websocket = WebSocket(
             head, connection.transport, self._news.set if scope["path"] == EDGE else None

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 from http import HTTPStatus
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
+from ..kernel.sessions.session import Session, Sessions
 from ..kernel.telemetry.tracing import Span
 from ..ports.context import Metadata, Principal
 from .problems import HttpError
 from .request import Headers, Scope, Send
-
-if TYPE_CHECKING:
-    from ..kernel.sessions.session import Session, Sessions
+from .sessions import resume_session
 
 __all__ = [
     "DRAINS",
@@ -101,8 +100,6 @@ class Exchange:
 
     def resume(self, sessions: Sessions) -> Session:
         """Return the client's causal session. The response gets its new token."""
-        from .sessions import resume_session
-
         session, self.send = resume_session(sessions, self.scope, self.send)
         return session
 

@@ -8,9 +8,12 @@ from typing import NamedTuple
 import msgspec
 
 from ..kernel.telemetry import Family, render
+from .asyncapi import asyncapi
 from .backend import Backend
 from .config import GatewayConfig
 from .exchange import Exchange
+from .index import TEMPLATE, html_index, json_index
+from .openapi import openapi
 
 __all__ = ["Page", "Pages"]
 
@@ -55,8 +58,6 @@ class Pages:
         return self._pages[exchange.path](exchange)
 
     def _index(self, exchange: Exchange) -> Page:
-        from .index import TEMPLATE, html_index, json_index
-
         exchange.extra.append((b"vary", b"accept"))
         if b"text/html" in exchange.headers.get(b"accept", b""):
             exchange.extra.append((b"content-security-policy", TEMPLATE.content_policy.encode()))
@@ -66,8 +67,6 @@ class Pages:
         return _json(json_index(self._backend, exchange.root))
 
     def _openapi(self, exchange: Exchange) -> Page:
-        from .openapi import openapi
-
         root = exchange.root
         if root not in self._documents:
             # An app is mounted under few root paths, so a small cache is enough.
@@ -77,8 +76,6 @@ class Pages:
         return Page(200, b"application/json", self._documents[root])
 
     def _asyncapi(self, exchange: Exchange) -> Page:
-        from .asyncapi import asyncapi
-
         return _json(asyncapi(self._backend, self._config, exchange.root))
 
     def _health(self, _exchange: Exchange) -> Page:

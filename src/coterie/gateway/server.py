@@ -13,7 +13,6 @@ import sys
 from array import array
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,18 +22,14 @@ from ..kernel.settings.addresses import is_loopback
 from ..kernel.telemetry import Family, counters, gauge
 from ..ports import Clock
 from ..ports.forks import keep_from_children, return_to_children
-from ..ports.repeats import Repeats
 from ..ports.usage import Usage
 from .app import Gateway
 from .backend import Backend
 from .config import LOOPBACK_HOSTS, GatewayConfig
-from .floods import SilentConnections
+from .connection import Connections, HttpConnection
+from .https import Https
 
-if TYPE_CHECKING:
-    from .connection import HttpConnection
-    from .https import Https
-
-__all__ = ["Connections", "HttpServer"]
+__all__ = ["HttpServer"]
 
 _TICK_S = 1.0
 _SO_ATTACH_FILTER = 26
@@ -43,26 +38,6 @@ _DROP_SYN = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0,
 _BACKLOG = 2048
 _BACKLOG_ROUNDS = 100
 _QUIET_ROUNDS = 5
-
-
-class Connections:
-    """What all connections of a server share: limits, counters, and the app."""
-
-    def __init__(self, config: GatewayConfig, app: Gateway) -> None:
-        self.config = config
-        self.app = app
-        self.open: set[HttpConnection] = set()
-        self.silent: SilentConnections[HttpConnection] = SilentConnections()
-        self.repeats: Repeats = Repeats()
-        self.tasks: set[asyncio.Task[None]] = set()
-        self.changed: asyncio.Event = asyncio.Event()
-        """Set when a connection is lost."""
-        self.time_s: float = 0.0
-        """The wall clock, about once a second."""
-        self.draining = False
-        self.malformed = 0
-        self.refused = 0
-        self.overdue = 0
 
 
 class HttpServer:
@@ -102,8 +77,6 @@ class HttpServer:
         and there is no token.
         """
         if self._config.certificate:
-            from .https import Https
-
             self._https = Https(self._config, self._connection)
         listening = await self._bind()
         self._shared = Connections(self._config, self.gateway)
@@ -115,8 +88,6 @@ class HttpServer:
         )
 
     def _connection(self) -> HttpConnection:
-        from .connection import HttpConnection  # It loads h11, which takes a while: the start does not wait.
-
         return HttpConnection(self._shared)
 
     @property

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import MutableMapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import InvalidArgument
+from ..kernel.sessions.session import Session, Sessions
 from .request import Scope, Send, cookie
-
-if TYPE_CHECKING:
-    from ..kernel.sessions.session import Session, Sessions
 
 __all__ = ["resume_session"]
 

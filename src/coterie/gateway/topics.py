@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -23,6 +23,7 @@ from ..events.events import Event
 from ..events.positions import Start, parse_start
 from ..events.reading import Gap, Position
 from ..events.topic import Topic
+from ..kernel.sessions.session import Sessions
 from ..ports.codec import UNENCODABLE, codec_for
 from .access import Access
 from .backend import Backend
@@ -31,9 +32,6 @@ from .exchange import DRAINS, JSON, SSE, TOPICS, Exchange
 from .guard import RequestGuard
 from .request import Disconnected, Receive, check_content_type, read_body
 from .tickets import Ticket
-
-if TYPE_CHECKING:
-    from ..kernel.sessions.session import Sessions
 
 __all__ = ["PARAMETERS", "TopicStreams"]
 

@@ -27,7 +27,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
 from coterie.gateway import GatewayConfig, connection, create_asgi
-from coterie.gateway.server import Connections
+from coterie.gateway.connection import Connections
 from coterie.gateway.websocket import WebSocket
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
