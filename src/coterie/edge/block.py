@@ -26,6 +26,7 @@ from ..state.strong import StrongMap
 from ..state.strong.catalog import Catalog
 from ..state.strong.maps import MapBinding
 from ..state.strong.transactions import Transactional, TransactionBinding
+from ..work.actors.spec import ActorSpec
 from ..work.schedules.schedule import Job, JobRunner, Tick
 from ..work.workflows.runs import Runs
 from .bindings import CentreRoute, CentreStore, EdgeAccess, centre_only
@@ -85,10 +86,6 @@ class EdgeBlock(Block):
                 bindings.refuse(declared, partial(centre_only, f"the {what} {declared.name!r}{where}"))
 
     def _actors(self) -> list[ServiceSpec]:
-        if "actors" not in self.runtime.app.features:
-            return []
-        from ..work.actors.spec import ActorSpec
-
         return [each.service for each in self.runtime.app.declared(ActorSpec).values()]
 
     def _route_calls(self) -> None:

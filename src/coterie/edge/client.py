@@ -19,7 +19,7 @@ from ..ports.context import current
 from ..ports.repeats import Repeats
 from ..state.crdt import VersionVector
 from ..state.merged.maps import MergedMap
-from .connection import Connection
+from .connection import CentreConnection
 from .copy import Copy
 from .disk import Disk
 from .protocol import (
@@ -80,7 +80,7 @@ class Edge:
         self._runtime, self._disk = runtime, disk
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=_MAX_PAUSE_S)
         self._task: asyncio.Task[None] | None = None
-        self._connection: Connection | None = None
+        self._connection: CentreConnection | None = None
         self._centre = self._problem = ""
         self._synced_at: float | None = None
         self._traffic, self._repeats = Traffic(), Repeats()
@@ -149,7 +149,7 @@ class Edge:
                     await self.connection().ask(park, bool)
                     await self._disk.park(park)
 
-    def connection(self) -> Connection:
+    def connection(self) -> CentreConnection:
         """Return the connection to the centre. Raises `Unavailable` while the edge is offline."""
         if self._connection is None:
             reason = self._problem or (
@@ -201,7 +201,7 @@ class Edge:
     async def _connect(self, url: str) -> None:
         config = self._runtime.config
         async with dial(config, url) as link:
-            connection = Connection(link, self._traffic, self._changed)
+            connection = CentreConnection(link, self._traffic, self._changed)
             listening = asyncio.create_task(connection.listen())
             try:
                 await self._greet(connection)
@@ -214,7 +214,7 @@ class Edge:
                 self._connection, self._centre = None, ""
                 await cancel_and_wait([listening])
 
-    async def _greet(self, connection: Connection) -> None:
+    async def _greet(self, connection: CentreConnection) -> None:
         disk, declared, maps = self._disk, self._runtime.app.declared(MergedMap), {}
         now = self._runtime.ports.clock.monotonic()
         for name, copy in disk.copies.items():
@@ -240,7 +240,7 @@ class Edge:
             await copy.save(welcome.horizons[name])
             await connection.reconcile(copy)
 
-    async def _round(self, connection: Connection) -> None:
+    async def _round(self, connection: CentreConnection) -> None:
         self._begun += 1
         if self._wanted.is_set():
             self._refusals.clear()
@@ -255,7 +255,7 @@ class Edge:
             self._synced_at = self._runtime.ports.clock.time()
         self._report("; ".join(str(error) for _, error in self._refusals.values()))
 
-    async def _sync_map(self, connection: Connection, name: str, copy: Copy) -> None:
+    async def _sync_map(self, connection: CentreConnection, name: str, copy: Copy) -> None:
         now = self._runtime.ports.clock.monotonic()
         if name in self._refusals and self._refusals[name][0] <= now:
             del self._refusals[name]

@@ -1,4 +1,4 @@
-"""`Connection`: the requests of an edge to one centre node."""
+"""`CentreConnection`: the requests of an edge to one centre node."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from .protocol import (
 )
 from .ranges import EVERYTHING, Digests
 
-__all__ = ["Connection"]
+__all__ = ["CentreConnection"]
 
 T = TypeVar("T")
 
 
-class Connection:
+class CentreConnection:
     """Sets `changed` when the centre has news, and when the connection breaks. `listen` must be running."""
 
     def __init__(self, link: Link, traffic: Traffic, changed: asyncio.Event) -> None:

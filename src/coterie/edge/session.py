@@ -1,4 +1,4 @@
-"""`Session`: a centre node answers one edge. It trusts nothing that the edge sends."""
+"""`EdgeSession`: a centre node answers one edge. It trusts nothing that the edge sends."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Coroutine
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from ..calls.services import ServiceBlock
 from ..errors import (
@@ -31,6 +31,7 @@ from ..state.crdt import tree
 from ..state.merged.block import ReplicationBlock
 from ..state.merged.uploads import Patch, Upload
 from . import protocol, relay
+from .centre import Centre
 from .checks import admit, check_kind, check_upload, check_value, served, within_tenant
 from .feeds import Feed
 from .protocol import (
@@ -50,10 +51,7 @@ from .protocol import (
 from .quotas import sizes
 from .registry import EdgeRecord
 
-if TYPE_CHECKING:
-    from .centre import CentreBlock
-
-__all__ = ["Limits", "Session"]
+__all__ = ["EdgeSession", "Limits"]
 
 _HELLO_S = 15.0
 _DISCARD = "or undo the change with this_edge().discard()"
@@ -74,14 +72,14 @@ class Limits(Protocol):
     def max_timeout_s(self) -> float: ...
 
 
-class Session:
+class EdgeSession:
     """`who` is None for an edge that has the rights of the app itself."""
 
-    def __init__(self, centre: CentreBlock, who: Principal | None, link: Link, limits: Limits) -> None:
+    def __init__(self, centre: Centre, who: Principal | None, link: Link, limits: Limits) -> None:
         self.who: Principal | None = who
         self.record: EdgeRecord = EdgeRecord("", describe(who), centre.runtime.name, [], 0, 0, 0, "", True)
         self.calls: dict[asyncio.Task[None], None] = {}
-        self.limits: Limits = limits
+        self._limits = limits
         self._centre, self._runtime, self._link = centre, centre.runtime, link
         self._throttle = None if who is None else centre.throttles[who.identity]
         self._feeds: dict[str, Feed] = {}
@@ -109,6 +107,11 @@ class Session:
         finally:
             CURRENT.reset(token)
             await cancel_and_wait([nudging, *self.calls])
+
+    def remember(self) -> None:
+        """Have the edge's record saved, if it has said hello."""
+        if self.record.name:
+            self._centre.remember(self.record, self.who, self._limits.max_edge_writers)
 
     def _metered(self, work: Coroutine[Any, Any, None]) -> Awaitable[None]:
         return work if self._throttle is None else self._throttle.metered(work)
@@ -195,7 +198,7 @@ class Session:
                 f"{name}={printable(each, 80)}" if each else name for each in feed.prefixes[:8]
             ]
         self.record.name = printable(hello.name, 64)
-        centre.remember(self)
+        self.remember()
         horizons = {name: centre.feeds(name).horizon() for name in hello.maps}
         now = runtime.block(ReplicationBlock).clock.now() if hello.maps else runtime.ports.clock.time()
         return Welcome(runtime.name, numbers, horizons, round(now))
@@ -210,7 +213,7 @@ class Session:
                 if count % 200 == 0:
                     await asyncio.sleep(0)
             for writer in request.spans:
-                await self._centre.registry.claim(writer, self.who, self.limits.max_edge_writers)
+                await self._centre.registry.claim(writer, self.who, self._limits.max_edge_writers)
             await self._charge(feed, patches)
             # An overlap makes every node search all keys, so only those that no node can foresee get through.
             if any(after + 1 != feed.log.next_dot(each)[1] for each, (after, _) in request.spans.items()):
@@ -241,7 +244,7 @@ class Session:
 
     async def _charge(self, feed: Feed, patches: list[Patch]) -> None:
         """Raise if the patches exceed a quota. A full principal may still remove and replace its entries."""
-        centre, who, limit = self._centre, self.who, self.limits.max_edge_bytes
+        centre, who, limit = self._centre, self.who, self._limits.max_edge_bytes
         if who is not None:
             stored, growth = await centre.stored_bytes(who), 0
             for patch in patches:
@@ -270,7 +273,7 @@ class Session:
 
     def _start_call(self, request: Invoke) -> None:
         self._centre.check_serving()
-        if len(request.body) > (limit := self.limits.max_body_bytes):
+        if len(request.body) > (limit := self._limits.max_body_bytes):
             raise TooLarge(
                 f"the arguments have more than {limit:,} bytes", hint="raise [gateway] max_body_bytes"
             )
@@ -286,7 +289,7 @@ class Session:
 
     async def _call(self, request: Invoke) -> None:
         try:
-            timeout_s = min(request.timeout_s, self.limits.max_timeout_s)
+            timeout_s = min(request.timeout_s, self._limits.max_timeout_s)
             body = await relay.invoke(self._runtime, request, timeout_s)
             if len(body) > (limit := protocol.MAX_REQUEST_BYTES):
                 raise TooLarge(f"a result for an edge has more than {limit:,} bytes", outcome=Outcome.UNKNOWN)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from ..edge.centre import CentreBlock
-from ..edge.session import Session
+from ..edge.centre_block import CentreBlock
+from ..edge.session import EdgeSession
 from ..errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from ..kernel import Runtime
 from .access import Access, unauthorized
@@ -54,8 +54,8 @@ async def serve_edge(
         )
     if not exchange.websocket:
         raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
-    centre, who = runtime.block(CentreBlock), exchange.principal
-    session = Session(centre, who, _AsgiLink(receive, exchange.send), config)
+    block, who = runtime.block(CentreBlock), exchange.principal
+    session = EdgeSession(block.centre, who, _AsgiLink(receive, exchange.send), config)
     if who is not None and who.kind != "user":  # The tokens of an identity provider are renewed all the time.
         session.record.expires = exchange.expires
 
@@ -65,7 +65,7 @@ async def serve_edge(
             raise unauthorized("the session has ended", b"Bearer")
 
     guard.answered()  # The session has time limits of its own.
-    with centre.admit(session, guard.close, config.max_edges), suppress(OSError):
+    with block.admit(session, guard.close, config.max_edges), suppress(OSError):
         guard.keep_checking(check_credential, config.heartbeat_s)
         await exchange.start_stream(NDJSON)
         async with asyncio.timeout(86400):  # A new handshake picks up rotated tokens and certificates.

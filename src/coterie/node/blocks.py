@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from ..calls.resilience import LimitBlock
 from ..calls.services import ServiceBlock
 from ..edge.block import EdgeBlock
-from ..edge.centre import CentreBlock
+from ..edge.centre_block import CentreBlock
 from ..events import TopicBlock
 from ..kernel import Block, Declarations, NodeConfig, Ports
 from ..kernel.detection import DetectionBlock

@@ -18,7 +18,8 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
 from coterie.edge import centre, checks, quotas, relay
-from coterie.edge.connection import Connection
+from coterie.edge.centre_block import CentreBlock
+from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import (
     FIRST_WRITER,
     MAX_CALLS,
@@ -34,7 +35,7 @@ from coterie.edge.protocol import (
     Write,
     decode,
 )
-from coterie.edge.session import Session
+from coterie.edge.session import EdgeSession
 from coterie.edge.websocket import dial
 from coterie.errors import TooLarge
 from coterie.gateway.access import Access
@@ -52,9 +53,9 @@ MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 
 
 @asynccontextmanager
-async def raw(c: Halls, token: str, index: int = 0) -> AsyncIterator[Connection]:
+async def raw(c: Halls, token: str, index: int = 0) -> AsyncIterator[CentreConnection]:
     async with dial(NodeConfig(edge_token=token), c.url(index)) as link:
-        connection = Connection(link, Traffic(), asyncio.Event())
+        connection = CentreConnection(link, Traffic(), asyncio.Event())
         listening = asyncio.create_task(connection.listen())
         try:
             yield connection
@@ -151,12 +152,12 @@ async def test_every_attack_is_refused_and_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("name", "function", "old", "new"),
     [
-        ("read another prefix", Session._greet, "in wanted.prefixes:", "in ():"),
+        ("read another prefix", EdgeSession._greet, "in wanted.prefixes:", "in ():"),
         ("read a map without a rule", checks.admit, "is not None", "is None"),
         ("call a method without a rule", relay.invoke, 'admit("call"', '("call"'),
         ("call for another tenant", relay.invoke, "request.tenant", "''"),
-        ("remove what it may only read", Session._checked, '"write"', '"read"'),
-        ("raise the number of another edge", Session._exchange, "in request.spans:", "in ():"),
+        ("remove what it may only read", EdgeSession._checked, '"write"', '"read"'),
+        ("raise the number of another edge", EdgeSession._exchange, "in request.spans:", "in ():"),
         ("forge a dot", checks.check_upload, "upload.includes(entry)", "True"),
         ("store garbage", checks.check_value, "kind.check(", "kind.view("),
     ],
@@ -312,7 +313,7 @@ async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it()
 
 
 def throttle_of(c: Halls, name: str) -> quotas.Throttle:
-    return c.nodes[0].runtime.block(centre.CentreBlock).throttles["service", name, ""]
+    return c.nodes[0].runtime.block(CentreBlock).centre.throttles["service", name, ""]
 
 
 async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() -> None:
@@ -341,13 +342,13 @@ async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() 
         ),
         (
             test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it,
-            centre.CentreBlock.stored_bytes,
+            centre.Centre.stored_bytes,
             "usage.keys()",
             "set()",
         ),
         (
             test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not,
-            Session._metered,
+            EdgeSession._metered,
             "self._throttle is None",
             "True",
         ),
@@ -399,7 +400,7 @@ async def test_an_edge_recovers_from_a_hostile_centre() -> None:
     async with Halls() as c:
         edge = await c.add_edge("a", "counts=a/")
         for problem, lie in lies.items():
-            with patch.object(Session, "_exchange", side_effect=itertools.repeat(lie)):
+            with patch.object(EdgeSession, "_exchange", side_effect=itertools.repeat(lie)):
                 await on(edge, add("a/1"))
                 await until(lambda problem=problem: problem in edge.edge.status().problem)
             await edge.edge.sync()

@@ -16,7 +16,7 @@ from coterie import (
     deadline,
     idempotency_key,
 )
-from coterie.edge.centre import CentreBlock
+from coterie.edge.centre_block import CentreBlock
 from coterie.errors import TooLarge, Unsupported
 from coterie.node import connect
 
@@ -77,7 +77,7 @@ async def test_a_slow_call_delays_nothing_and_outcomes_are_true() -> None:
             slow = asyncio.create_task(office.wait("drained"))
         await until(lambda: "drained" in GATES)
         draining = asyncio.create_task(c.nodes[0].drain())
-        await until(lambda: not c.nodes[0].runtime.block(CentreBlock)._serving)
+        await until(lambda: not c.nodes[0].runtime.block(CentreBlock).centre.serving)
         GATES["drained"].set()
         assert await slow == "drained"
         await draining

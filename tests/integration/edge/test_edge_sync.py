@@ -27,10 +27,10 @@ from coterie import (
     as_tenant,
 )
 from coterie.edge import block, client, copy, feeds, this_edge
-from coterie.edge.connection import Connection
+from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
 from coterie.edge.registry import Registry
-from coterie.edge.session import Session
+from coterie.edge.session import EdgeSession
 from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
 from coterie.gateway.admin.edges import edges
 from coterie.gateway.admin.replicas import replication
@@ -211,7 +211,7 @@ async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
         ),
         (
             test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
-            Session._greet,
+            EdgeSession._greet,
             "wanted.horizon",
             "{}",
         ),
@@ -253,15 +253,15 @@ async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
 ) -> None:
     monkeypatch.setattr(copy, "BATCH_BYTES", 400)
     monkeypatch.setattr(feeds, "BATCH_BYTES", 400)
-    round_trip, left, sent = Connection._round_trip, -1, []
+    round_trip, left, sent = CentreConnection._round_trip, -1, []
 
-    async def hang(self: Connection, message: bytes) -> bytes:
+    async def hang(self: CentreConnection, message: bytes) -> bytes:
         nonlocal left
         reply = await round_trip(self, message) if left != 1 or answered else b""
         left -= 1
         return reply if left else await asyncio.Future[bytes]()
 
-    monkeypatch.setattr(Connection, "_round_trip", hang)
+    monkeypatch.setattr(CentreConnection, "_round_trip", hang)
     async with Halls() as c:
         for number in itertools.count(1):
             edge, keys = await c.add_edge("a", f"counts={number}/"), [f"{number}/{n}" for n in range(40)]

@@ -7,7 +7,7 @@ from mutation import mutate
 
 from coterie import App, CoterieError, Counter, idempotent
 from coterie.edge import this_edge
-from coterie.edge.connection import Connection
+from coterie.edge.connection import CentreConnection
 from coterie.edge.copy import Copy
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
@@ -49,5 +49,5 @@ def never_uploads(trial: Trial) -> Scenario:
 
 
 def never_downloads(trial: Trial) -> Scenario:
-    mutate(Connection.exchange, "request.patches + changes.patches", "request.patches")
+    mutate(CentreConnection.exchange, "request.patches + changes.patches", "request.patches")
     return scenario(trial)
