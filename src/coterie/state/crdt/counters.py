@@ -22,11 +22,11 @@ from ...errors import InvalidArgument
 from ...ports.codec import ENCODER
 from . import paths, tree
 from .dots import Dot, VersionVector
-from .entries import Entry
+from .entries import Draft, Entries, Entry
 from .kinds import Kind, Mergeable
 from .paths import CLAIM, FOLDED, RESET, read_claim, read_total
 
-__all__ = ["Counter", "missed_resets"]
+__all__ = ["Counter", "fold", "miscounts", "missed_resets", "spent_resets", "totals"]
 
 _RANGE = range(-(2**63), 2**63)
 _LARGE = 2**48
@@ -44,7 +44,8 @@ class Counter(Mergeable):
     @property
     def value(self) -> int:
         """The sum of all additions that no reset has seen."""
-        return sum(map(self._amount, self._totals()))
+        entries, path = self._entries, self._kind.path
+        return sum(_amount(entries, path, each) for each in totals(entries, path))
 
     def add(self, amount: int = 1) -> None:
         """Add `amount`, which may be negative. Raise `InvalidArgument` if the value would exceed 64 bits."""
@@ -72,66 +73,12 @@ class Counter(Mergeable):
     def reset(self) -> None:
         """Subtract the additions that this node has seen. Concurrent additions still count."""
         draft, path = self._draft(), self._kind.path
-        for entry in self._totals() + draft.entries.at(path + CLAIM):
+        for entry in totals(draft.entries, path) + draft.entries.at(path + CLAIM):
             at, writer, number, content = entry
             draft.drop([entry])
             if writer != draft.dot[0] and at != path + FOLDED:
                 first, total = read_total(content) if at == path else (number, 0)
-                draft.put(self._tombstone(writer, first), ENCODER.encode((number, total)))
-
-    def _totals(self) -> tuple[Entry, ...]:
-        return self._entries.at(self._kind.path) + self._entries.at(self._kind.path + FOLDED)
-
-    def _tombstone(self, writer: int, first: int) -> bytes:
-        return self._kind.path + RESET + paths.DOT.pack(writer, first)
-
-    def _amount(self, entry: Entry) -> int:
-        """Return how much of a total still counts."""
-        first, total = read_total(entry[3])
-        resets = self._entries.at(self._tombstone(entry[1], first))
-        if not resets:
-            return total
-        return total - max(read_total(each[3]) for each in resets)[1] if entry[0] == self._kind.path else 0
-
-    def _spent(self) -> list[Entry]:
-        """Return the tombstones of runs that have no total here."""
-        needed = {self._tombstone(entry[1], read_total(entry[3])[0]) for entry in self._totals()}
-        return [entry for entry in self._entries.under(self._kind.path + RESET) if entry[0] not in needed]
-
-    def _miscounts(self, entry: Entry, sender_saw: VersionVector, seen: VersionVector) -> bool:
-        """Return whether an entry from a forgotten node would count wrongly here, where `seen` was seen."""
-        path, entries = self._kind.path, self._entries
-        if entry[0] != path:  # A reset or a fold misses the totals that were folded here.
-            return not all(sender_saw.covers(each[1:3]) for each in entries.at(path + FOLDED))
-        run = entry[1], read_total(entry[3])[0]
-        held = entries.at(self._tombstone(*run)) or any(each[1] == entry[1] for each in entries.at(path))
-        return seen.covers(run) and not held
-
-    def _fold(self, stable: VersionVector, ended: Container[int]) -> None:
-        """Take one of two steps that replace the totals of `ended` writers with their sum.
-
-        The first step claims them. Once the claim is stable, every concurrent reset or claim is here, and any
-        later reset sees the claim and cancels the sum as a whole. Only then does the second step write it.
-        """
-        draft, path = self._draft(), self._kind.path
-        claims = draft.entries.at(path + CLAIM)
-        if not all(stable.covers(claim[1:3]) for claim in claims):
-            return
-        free = {entry[1:3]: entry for entry in self._totals()}
-        for claim in claims:  # Of concurrent claims to a total, the first in this order wins.
-            if claim[1] in ended:
-                draft.drop([claim])
-                return
-            won = [free.pop(dot) for dot in sorted(read_claim(claim[3])) if dot in free]
-            if claim[1] == draft.dot[0]:
-                amount = sum(map(self._amount, won))
-                if amount in _RANGE:
-                    draft.drop([claim, *won])
-                    draft.put(path + FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
-                return
-        dots = [dot for dot in free if dot[0] in ended]
-        if len(dots) > 1:
-            draft.put(path + CLAIM, ENCODER.encode(dots), ())
+                draft.put(_tombstone(path, writer, first), ENCODER.encode((number, total)))
 
     @classmethod
     def _plain_type(cls, kind: Kind[Any]) -> Any:
@@ -148,6 +95,67 @@ class Counter(Mergeable):
         return self.value
 
 
+def totals(entries: Entries, path: bytes) -> tuple[Entry, ...]:
+    """Return the totals of the counter at `path`, including the folded ones."""
+    return entries.at(path) + entries.at(path + FOLDED)
+
+
+def _tombstone(path: bytes, writer: int, first: int) -> bytes:
+    return path + RESET + paths.DOT.pack(writer, first)
+
+
+def _amount(entries: Entries, path: bytes, entry: Entry) -> int:
+    """Return how much of a total still counts."""
+    first, total = read_total(entry[3])
+    resets = entries.at(_tombstone(path, entry[1], first))
+    if not resets:
+        return total
+    return total - max(read_total(each[3]) for each in resets)[1] if entry[0] == path else 0
+
+
+def spent_resets(entries: Entries, path: bytes) -> list[Entry]:
+    """Return the tombstones of runs that have no total here."""
+    needed = {_tombstone(path, entry[1], read_total(entry[3])[0]) for entry in totals(entries, path)}
+    return [entry for entry in entries.under(path + RESET) if entry[0] not in needed]
+
+
+def miscounts(
+    entries: Entries, path: bytes, entry: Entry, sender_saw: VersionVector, seen: VersionVector
+) -> bool:
+    """Return whether an entry from a forgotten node would count wrongly at a replica that has `seen`."""
+    if entry[0] != path:  # A reset or a fold misses the totals that were folded here.
+        return not all(sender_saw.covers(each[1:3]) for each in entries.at(path + FOLDED))
+    run = entry[1], read_total(entry[3])[0]
+    held = entries.at(_tombstone(path, *run)) or any(each[1] == entry[1] for each in entries.at(path))
+    return seen.covers(run) and not held
+
+
+def fold(draft: Draft, path: bytes, stable: VersionVector, ended: Container[int]) -> None:
+    """Take one of two steps that replace the totals of `ended` writers with their sum.
+
+    The first step claims them. Once the claim is stable, every concurrent reset or claim is here, and any
+    later reset sees the claim and cancels the sum as a whole. Only then does the second step write it.
+    """
+    claims = draft.entries.at(path + CLAIM)
+    if not all(stable.covers(claim[1:3]) for claim in claims):
+        return
+    free = {entry[1:3]: entry for entry in totals(draft.entries, path)}
+    for claim in claims:  # Of concurrent claims to a total, the first in this order wins.
+        if claim[1] in ended:
+            draft.drop([claim])
+            return
+        won = [free.pop(dot) for dot in sorted(read_claim(claim[3])) if dot in free]
+        if claim[1] == draft.dot[0]:
+            amount = sum(_amount(draft.entries, path, each) for each in won)
+            if amount in _RANGE:
+                draft.drop([claim, *won])
+                draft.put(path + FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
+            return
+    dots = [dot for dot in free if dot[0] in ended]
+    if len(dots) > 1:
+        draft.put(path + CLAIM, ENCODER.encode(dots), ())
+
+
 def missed_resets(
     gone: Iterable[Entry], unsent: Iterable[Entry], theirs: Iterable[Entry], dot: Dot
 ) -> Iterator[Entry]:
@@ -158,13 +166,13 @@ def missed_resets(
     """
 
     def runs(entries: Iterable[Entry]) -> dict[tuple[bytes, int, int], Entry]:
-        totals = (
+        found = (
             each for each in entries if each[0].endswith(paths.COUNTER) and paths.head(each[0]) == each[0]
         )
-        return {(each[0], each[1], read_total(each[3])[0]): each for each in totals}
+        return {(each[0], each[1], read_total(each[3])[0]): each for each in found}
 
     ended = runs(gone)
     for run in (ended.keys() & runs(unsent)) - runs(theirs).keys() if ended else ():
         path, writer, number, content = ended[run]
         first, total = read_total(content)
-        yield path + RESET + paths.DOT.pack(writer, first), *dot, ENCODER.encode((number, total))
+        yield _tombstone(path, writer, first), *dot, ENCODER.encode((number, total))

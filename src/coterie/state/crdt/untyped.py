@@ -9,7 +9,7 @@ import msgspec
 
 from ...errors import CorruptData
 from . import paths
-from .counters import Counter
+from .counters import Counter, fold, miscounts, spent_resets, totals
 from .dots import Dot, VersionVector
 from .entries import Delta, Draft, Entries
 from .kinds import Kind, Mergeable
@@ -29,68 +29,72 @@ __all__ = [
 ]
 
 _TYPES: dict[bytes, type[Mergeable]] = {
-    cls._tag: cls for cls in (AddWinsSet, Counter, Flag, MultiValue, Register, RemoveWinsSet)
+    paths.ADD_WINS: AddWinsSet,
+    paths.COUNTER: Counter,
+    paths.FLAG: Flag,
+    paths.MULTI_VALUE: MultiValue,
+    paths.REGISTER: Register,
+    paths.REMOVE_WINS: RemoveWinsSet,
 }
 _MAX_COLLECTED_BYTES = 64 * 1024
 _WITHOUT_TOMBSTONES = {paths.ADD_WINS, paths.FLAG, paths.MULTI_VALUE, paths.REGISTER}
 
 
-def _values(source: Entries | Draft) -> Iterator[Mergeable]:
-    """Yield the value of each field that has entries. Skip unknown types."""
-    for head in (source.entries if isinstance(source, Draft) else source).heads():
-        cls = _TYPES.get(head[-1:])
-        if cls is not None:
-            yield Kind(cls, head[:-1]).view(source)
+def _kinds(entries: Entries) -> Iterator[Kind[Any]]:
+    """Yield the kind of each field that has entries. Skip unknown types."""
+    return (Kind(_TYPES[head[-1:]], head[:-1]) for head in entries.heads() if head[-1:] in _TYPES)
 
 
 def delete(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
     """Remove what this replica has seen of a key. Concurrent updates survive."""
     draft = Draft(entries, dot)
-    for value in _values(draft):
-        if isinstance(value, Counter):
-            value.reset()
+    for kind in _kinds(entries):
+        if kind.cls is Counter:
+            kind.view(draft).reset()
         else:
-            draft.clear(value._kind.path)
+            draft.clear(kind.path)
     return draft.finish()
 
 
 def is_absent(entries: Entries) -> bool:
     """Return whether a key has nothing but tombstones."""
     for head in entries.heads():
-        if head[-1:] in _WITHOUT_TOMBSTONES or (head[-1:] == paths.COUNTER and entries.at(head)):
+        tag = head[-1:]
+        if tag in _WITHOUT_TOMBSTONES or (tag == paths.COUNTER and totals(entries, head)):
             return False
-    return not any(value._totals() if isinstance(value, Counter) else value for value in _values(entries))
+        if tag == paths.REMOVE_WINS and Kind(_TYPES[tag], head[:-1]).view(entries):
+            return False
+    return True
 
 
 def conflicts(entries: Entries) -> int:
     """Return how many fields of a key hold different concurrent values."""
     found = 0
-    for value in _values(entries) if len(entries) > 1 else ():
-        if isinstance(value, Register | MultiValue):
-            start = STAMP_BYTES if isinstance(value, Register) else 0
-            found += len({entry[3][start:] for entry in value._own()}) > 1
+    for head in entries.heads() if len(entries) > 1 else ():
+        if head.endswith((paths.REGISTER, paths.MULTI_VALUE)):
+            start = STAMP_BYTES if head.endswith(paths.REGISTER) else 0
+            found += len({entry[3][start:] for entry in entries.under(head)}) > 1
     return found
 
 
 def render(entries: Entries) -> Any:
     """Return the value of a key as JSON data. Nested fields have names such as `stats.likes`."""
     fields = {}
-    for value in _values(entries):
-        name = ".".join(paths.names(value._kind.path))
+    for kind in _kinds(entries):
+        name = ".".join(paths.names(kind.path))
         try:
-            fields[name] = msgspec.to_builtins(value._plain(), str_keys=True, enc_hook=repr)
+            plain = kind.view(entries).__portable__()
+            fields[name] = msgspec.to_builtins(plain, str_keys=True, enc_hook=repr)
         except (CorruptData, TypeError):
-            fields[name] = f"<a {value._kind.name} that JSON cannot show>"
+            fields[name] = f"<a {kind.name} that JSON cannot show>"
     return fields if any(fields) else fields.get("")
 
 
 def leaves_garbage(kind: Kind[Any]) -> bool:
     """Return whether values of a type ever need `collect`."""
-    return (
-        any(map(leaves_garbage, kind.fields.values()))
-        if kind.fields
-        else kind.cls._tag not in _WITHOUT_TOMBSTONES
-    )
+    if kind.fields:
+        return any(map(leaves_garbage, kind.fields.values()))
+    return kind.path[-1:] not in _WITHOUT_TOMBSTONES
 
 
 def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
@@ -108,13 +112,12 @@ def may_have_garbage(entries: Entries, ended: Container[int]) -> bool:
 
 def meets_collected(ours: Entries, we_saw: VersionVector, theirs: Entries, they_saw: VersionVector) -> bool:
     """Return whether our unsent writes to a key may depend on something that the other side has collected."""
-    for value in _values(ours):
-        kind, unsent = value._kind, [entry for entry in value._own() if not they_saw.covers(entry[1:3])]
-        other = kind.view(theirs)
-        if isinstance(other, Counter):
-            harmful = any(other._miscounts(entry, we_saw, they_saw) for entry in unsent)
+    for head in ours.heads():
+        unsent = [entry for entry in ours.under(head) if not they_saw.covers(entry[1:3])]
+        if head.endswith(paths.COUNTER):
+            harmful = any(miscounts(theirs, head, entry, we_saw, they_saw) for entry in unsent)
         else:
-            harmful = isinstance(other, RemoveWinsSet) and any(
+            harmful = head.endswith(paths.REMOVE_WINS) and any(
                 content != TOMBSTONE and not theirs.at(path) for path, _, _, content in unsent
             )
         if harmful:
@@ -138,13 +141,13 @@ def collect(
     only the tombstones of counters.
     """
     draft, room = Draft(entries, dot), _MAX_COLLECTED_BYTES
-    for value in _values(draft):
-        if isinstance(value, Counter):
+    for head in entries.heads():
+        if head.endswith(paths.COUNTER):
             if not only_resets:
-                value._fold(stable, ended)
-            draft.drop(entry for entry in value._spent() if stable.covers(entry[1:3]))
-        elif isinstance(value, RemoveWinsSet) and not only_resets:
-            tombstones = [entry for entry in value._own() if entry[3] == TOMBSTONE]
+                fold(draft, head, stable, ended)
+            draft.drop(entry for entry in spent_resets(draft.entries, head) if stable.covers(entry[1:3]))
+        elif head.endswith(paths.REMOVE_WINS) and not only_resets:
+            tombstones = [entry for entry in entries.under(head) if entry[3] == TOMBSTONE]
             recent = {entry[0] for entry in tombstones if not stable.covers(entry[1:3])}
             for path in sorted({entry[0] for entry in tombstones} - recent):
                 if room <= 0:
