@@ -154,7 +154,7 @@ MUTANTS: dict[str, tuple[str, type, str, Callable[..., object]]] = {
 
 @pytest.mark.slow("src/coterie/engines/etcd", "src/coterie/engines/redis")
 @pytest.mark.parametrize("mutant", MUTANTS)
-@pytest.mark.servers("postgres", "redis", "nats", "etcd")
+@pytest.mark.servers("etcd", "redis")
 async def test_mutants_are_caught(mutant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     case, kind, name, broken = MUTANTS[mutant]
     monkeypatch.setattr(kind, name, broken)

@@ -127,6 +127,7 @@ async def test_what_synchronous_standbys_hold_outlives_the_primary() -> None:
             assert {entry.key: entry.version for entry in page.entries} == written
 
 
+@pytest.mark.engines  # Only Debian's build speaks TLS.
 async def test_tls_is_asked_for_by_the_url() -> None:
     async with lab.start("postgres", user="ann", password="secret", tls=True) as cluster:
         made = cluster.certificates

@@ -1,4 +1,4 @@
-"""`/asyncapi.json` against the schema that the AsyncAPI Initiative publishes, which `make test-engines` installs."""
+"""`/asyncapi.json` against the schema that the AsyncAPI Initiative publishes, which `make test` installs."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def document() -> Any:
 
 
 def test_the_document_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert SCHEMA.exists(), "the schema is missing: `make test-engines` installs it"
+    assert SCHEMA.exists(), "the schema is missing: `make test` installs it"
     validator = Draft7Validator(json.loads(SCHEMA.read_text()))
     validator.validate(document())
     validator.validate(asyncapi(Node(App("empty")), GatewayConfig()))
