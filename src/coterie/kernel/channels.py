@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from ..ports.wire import Channel, Wire
-
-if TYPE_CHECKING:
-    from .sessions.calls import SessionChannel
-    from .sessions.session import Session
+from .sessions.calls import SessionChannel
+from .sessions.session import Session
 
 __all__ = ["Channels"]
 
@@ -33,8 +30,6 @@ class Channels(dict[str, Channel]):
         """Return the channel for one call to `address` that carries `session` there and back."""
         if session is None:
             return self[address]
-        from .sessions.calls import SessionChannel
-
         return SessionChannel(self[address], session)
 
     def retain(self, addresses: Iterable[str]) -> None:

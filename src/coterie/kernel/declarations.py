@@ -5,20 +5,17 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from ..errors import InvalidConfiguration
-
-if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
-
-    from ..ports.codec import EncryptionKeys
-    from .operations import Observer
-    from .rules import Action, Grant, Role, Rule, Who
-    from .secrets import Secret
-    from .sessions.session import Session
-    from .tenancy import Quota
+from ..ports.codec import EncryptionKeys
+from .operations import Observer
+from .rules import Action, Grant, Role, Rule, Who, allow
+from .secrets import Secret
+from .sessions.session import Session, open_session
+from .tenancy import Quota, Quotas
 
 __all__ = ["Declarations", "Startable", "checked_function", "checked_name"]
 
@@ -102,8 +99,6 @@ class Declarations:
 
         Without `to`, only an API key or a login link that names the role has it.
         """
-        from .rules import Grant
-
         self.grants.append(Grant(role, to))
         return role
 
@@ -123,8 +118,6 @@ class Declarations:
         that, from the file `name` in `$CREDENTIALS_DIRECTORY` or `/run/secrets`. By default, a file is read
         again every second, and a command runs every minute.
         """
-        from .secrets import Secret
-
         self.features.add("secrets")
         checked_name("a secret", name)
         return self.declare("secret", Secret(name, env=env, file=file, command=command, refresh_s=refresh_s))
@@ -139,8 +132,6 @@ class Declarations:
 
     def tenants(self, quota: Quota, /, **named: Quota) -> None:
         """Give each tenant a `quota`. Those that are `named` get theirs instead."""
-        from .tenancy import Quota, Quotas
-
         if any(type(each) is not Quota for each in (quota, *named.values())):
             raise InvalidConfiguration("app.tenants takes quotas", hint="such as Quota(calls_per_s=100)")
         self.features.add("tenants")
@@ -156,8 +147,6 @@ class Declarations:
         then raises `NotHereYet`. With `stale`, a read returns older data instead. Raises `InvalidArgument`
         for a malformed token.
         """
-        from .sessions.session import open_session
-
         return open_session(seen, wait_s, stale=stale)
 
     def forward_sessions(self) -> None:
@@ -167,8 +156,6 @@ class Declarations:
     def restrict(self, action: Action, target: str, who: Who | None) -> None:
         """Add the rule of a declaration, if it has one. Blocks call this for `allow=`, `read=` and so on."""
         if who is not None:
-            from .rules import Rule, allow
-
             self.rules[action, target] = who if isinstance(who, Rule) else allow(who)
 
     def declared(self, kind: type[D]) -> Mapping[str, D]:

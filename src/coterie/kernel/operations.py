@@ -14,15 +14,13 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
+from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
 from ..errors import CoterieError, Outcome
 from ..ports.context import CURRENT, Call
 from .events import PolicyEvent
+from .rules import Action
 from .telemetry.tracing import Span, Tracer, cleaned, entered
-
-if TYPE_CHECKING:
-    from .rules import Action
 
 __all__ = ["KINDS", "Kind", "Observer", "Operation", "Operations"]
 

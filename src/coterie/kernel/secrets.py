@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import os
 import shlex
+import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
@@ -138,8 +139,6 @@ class Secret:
 
     def _run(self, command: str | Sequence[str]) -> bytes:
         """Return a command's output. Errors omit its arguments and output, which may both hold secrets."""
-        import subprocess
-
         self.source = "the command"
         try:
             program, *arguments = shlex.split(command) if isinstance(command, str) else command

@@ -12,6 +12,7 @@ from ..errors import InvalidArgument, InvalidConfiguration, PermissionDenied
 from ..ports.context import Principal, current
 from ..ports.ranges import Range, check_fields
 from .names import quoted, unquoted
+from .rules import acting_as
 
 __all__ = ["Budgets", "Quota", "Quotas", "as_tenant", "tenant_of", "tenant_prefix"]
 
@@ -63,8 +64,6 @@ def as_tenant(name: str) -> AbstractContextManager[None]:
 
     No rule applies to the app itself, so never take `name` from an argument that a tenant controls.
     """
-    from .rules import acting_as
-
     if type(name) is not str or not name or not name.isprintable():
         raise InvalidArgument(f"the name of a tenant must be printable text, not {name!r:.60}")
     return acting_as(Principal("node", "", name))

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
-
-if TYPE_CHECKING:
-    import ssl
 
 __all__ = ["Certificate", "Contexts", "Credentials"]
 

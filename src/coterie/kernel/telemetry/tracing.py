@@ -11,18 +11,16 @@ import re
 from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import blake2s
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from ...ports import Clock
 from ...ports.context import CURRENT, Call, Metadata, enter, leave
 from .logs import redact
 from .metrics import Counter
 from .spans import Attributes, Link, SpanBuffer, SpanData, SpanEvent, SpanKind
-
-if TYPE_CHECKING:
-    from ...ports import Clock
 
 __all__ = ["UNTRACED", "Span", "SpanContext", "Tracer", "cleaned", "describe", "entered", "outgoing", "span"]
 
