@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import inspect
-import itertools
 import re
 import sys
-import textwrap
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TypeGuard
@@ -20,7 +17,7 @@ from typing import TypeGuard
 from coterie import errors
 from coterie.engines import all_engines, configurations
 from coterie.engines.tcp import TcpWire
-from coterie.kernel.settings.config import OPTIONS, NodeConfig
+from coterie.kernel.settings.config import OPTIONS
 from coterie.ports import LogGuarantees, StoreGuarantees, WireGuarantees
 from coterie.ports.system import SystemEntropy
 
@@ -127,33 +124,26 @@ def guarantee_tables() -> str:
 
 
 def settings_table() -> str:
-    """Return every setting: its key, its option, its environment variable, and what it means."""
-    defaults = NodeConfig()
-    meanings = attribute_docs(NodeConfig)
+    """Return every setting: its key, its option, its environment variable, its values and what it means."""
     return table(
-        ["key", "option", "environment variable", "default", "meaning"],
+        ["key", "option", "environment variable", "default", "allowed", "meaning"],
         (
             (
                 f"`{name}`",
                 f"`{option.flag}`",
                 f"`{option.environment}`",
-                f"`{getattr(defaults, name)}`" if getattr(defaults, name) not in {"", None} else "",
-                meanings[name],
+                "" if option.default in {"", None} else f"`{option.default}`",
+                option.values.describe(name),
+                option.help,
             )
             for name, option in OPTIONS.items()
         ),
     )
 
 
-def attribute_docs(cls: type) -> dict[str, str]:
-    """Return the docstring that stands below each attribute of a class, in one line."""
-    [declared] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
-    docs = {}
-    for attribute, below in itertools.pairwise(getattr(declared, "body", [])):
-        match attribute, below:
-            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
-                docs[name] = " ".join(text.split())
-    return docs
+def client_options() -> str:
+    """Return the options of the commands that run no node."""
+    return ", ".join(f"`{option.flag}`" for option in OPTIONS.values() if option.for_clients) + "\n"
 
 
 def metric_table() -> str:
@@ -184,6 +174,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "errors": error_table,
     "metrics": metric_table,
     "settings": settings_table,
+    "client_options": client_options,
     "guarantees": guarantee_tables,
 }
 _PLACE = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -10,8 +10,9 @@ import click
 from ..errors import most_similar
 from ..gateway.admin.config import configs, masked, rollback_config, set_config
 from ..kernel.secrets import Secret
-from ..kernel.settings.config import CONFIG_FILE, OPTIONS, SOURCES
+from ..kernel.settings.config import CONFIG_FILE
 from ..node import App
+from ..node.settings import KEYS
 from .options import (
     SOURCE_VARIABLE,
     Command,
@@ -20,6 +21,7 @@ from .options import (
     engine_options,
     epilog,
     load,
+    name_option,
     node_options,
     read_json,
     target,
@@ -48,7 +50,7 @@ def command() -> None:
     epilog=epilog("coterie config examples/shop.py", "COTERIE_LEASE_S=5 coterie config shop:app --json"),
 )
 @target
-@click.option("--name", metavar="NAME", help="The node's name.")
+@name_option
 @node_options
 @as_json
 def list_(target: str, json_: bool, **options: Any) -> None:
@@ -77,9 +79,8 @@ def list_(target: str, json_: bool, **options: Any) -> None:
 
 def _strangers(app: App) -> list[tuple[str, str]]:
     """Return the environment variables that look like settings and are none, each with advice."""
-    known = [SOURCE_VARIABLE, *(option.environment for option in OPTIONS.values())]
+    known = [SOURCE_VARIABLE, *(f"COTERIE_{key.upper()}" for key in KEYS)]
     known += [database.variable for database in app.databases.values()]
-    known += [f"COTERIE_{name.upper()}" for name in SOURCES]
     known += [
         each.variable + end for each in app.declared(Secret).values() for end in ("", "_FILE", "_COMMAND")
     ]

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome
-from ..kernel.settings.config import refuse_removed
+from ..node.settings import refuse_removed
 from .options import Group
 from .output import fail, tolerate_console, usage_error
 from .program import ProgramError, program_error

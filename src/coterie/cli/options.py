@@ -6,8 +6,9 @@ import asyncio
 import json
 import os
 import pwd
+import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeVar
 
@@ -15,10 +16,12 @@ import click
 
 from ..errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable, most_similar
 from ..kernel import Runtime
-from ..kernel.settings.config import Setting, resolve
+from ..kernel.settings.config import OPTIONS, Option
 from ..kernel.tenancy import as_tenant
 from ..node import App, Connection, NodeConfig, connect, load_app
+from ..node.settings import Setting, resolve
 from ..ports import Store, mask_url
+from ..ports.ranges import unit_of
 from .output import echo
 from .program import program_error
 
@@ -36,6 +39,7 @@ __all__ = [
     "engine_options",
     "epilog",
     "load",
+    "name_option",
     "no_node",
     "node_options",
     "note_exposed",
@@ -92,91 +96,50 @@ tenant: Callable[[F], F] = click.option("--tenant", metavar="NAME", help="Act on
 """`connected` applies it."""
 
 
-_ENGINE = (
-    click.option("--engine", metavar="URL", help="The engine; by default sqlite:///.coterie/<app>.db."),
-    click.option("--store", metavar="URL", help="The engine for state, if another than --engine."),
-    click.option("--log", metavar="URL", help="The engine for events, if another than --engine."),
-    click.option("--edge", metavar="URL", help="Be an edge node of the centre at this wss:// URL."),
-    click.option("--data", metavar="DIR", help="Where the embedded engine keeps its files."),
-    click.option(
-        "--cluster-key", metavar="KEY", help="The secret that the nodes share (better: COTERIE_CLUSTER_KEY)."
-    ),
-    click.option("--certificates", metavar="DIR", help="This host's certificate, key and trusted roots."),
-    click.option("--tls", metavar="auto|always|mesh", help="Which connections between nodes use TLS."),
-    click.option("--tls-members", metavar="PATTERNS", help="Further identities with full access."),
-    click.option(
-        "--tls-peers", metavar="PATTERNS", help="Identities of other apps, which reach only exports."
-    ),
-)
-_NODE = (
-    click.option("--listen", metavar="HOST:PORT", help="Where it listens for other nodes; or unix:/path."),
-    click.option(
-        "--advertise", metavar="HOST[:PORT]", help="Where other nodes reach it, if not at --listen."
-    ),
-    click.option("--http", metavar="HOST:PORT|off", help="Where the HTTP gateway listens."),
-    click.option(
-        "--http-token", metavar="TOKEN", help="What HTTP clients must send (better: COTERIE_HTTP_TOKEN)."
-    ),
-    click.option("--edge-maps", metavar="NAMES", help="In the centre: the maps that edge nodes may use."),
-    click.option(
-        "--sync",
-        metavar="MAP[=PREFIX]",
-        multiple=True,
-        callback=lambda _context, _option, given: ",".join(given) or None,
-        help="What an edge keeps a copy of. May be repeated.",
-    ),
-    click.option(
-        "--sync-every-s", type=float, metavar="SECONDS", help="How long an edge sleeps after a sync."
-    ),
-    click.option("--local-services", metavar="NAMES", help="The services that an edge calls on itself."),
-    click.option("--edge-token", metavar="TOKEN", help="An edge's API key (better: COTERIE_EDGE_TOKEN)."),
-    click.option("--edge-ca", metavar="FILE", help="The roots by which an edge verifies the centre."),
-    click.option("--edge-certificate", metavar="FILE", help="An edge's client certificate and its key."),
-    click.option("--lease-s", type=float, metavar="SECONDS", help="How long a silent node stays a member."),
-    click.option(
-        "--gossip-s", type=float, metavar="SECONDS", help="How often nodes ask whether others live; 0: never."
-    ),
-    click.option("--drain-s", type=float, metavar="SECONDS", help="How long to finish what was accepted."),
-    click.option(
-        "--shutdown-delay-s",
-        type=float,
-        metavar="SECONDS",
-        help="How long to take requests after SIGTERM, while /readyz says 503.",
-    ),
-    click.option(
-        "--replies-s", type=float, metavar="SECONDS", help="How long replies of idempotent calls are kept."
-    ),
-    click.option(
-        "--runs-s", type=float, metavar="SECONDS", help="How long ended runs of workflows are kept."
-    ),
-    click.option("--audit-s", type=float, metavar="SECONDS", help="How long the audit log keeps an event."),
-    click.option("--log-level", metavar="LEVELS", help="What to log: info, or warning,coterie.topics=debug."),
-    click.option("--log-format", metavar="text|color|json", help="How log lines are written."),
-    click.option("--zone", metavar="NAME", help="Where the node is, for callers that prefer what is near."),
-    click.option("--weight", type=float, metavar="NUMBER", help="Its share of the calls beside the others'."),
-    click.option("--tracing", metavar="on|off", help="Whether to record traces."),
-    click.option(
-        "--trace-sample", type=float, metavar="SHARE", help="The share of traces to record, 0 to 1."
-    ),
-    click.option("--trace-slow-s", type=float, metavar="SECONDS", help="Slower calls always leave a span."),
-    click.option(
-        "--trace-incoming-per-s", type=float, metavar="NUMBER", help="How many traces others may force."
-    ),
-)
+def _with_settings(function: F, settings: Iterable[Option]) -> F:
+    """Add an option for each setting. They pass text on, so that `resolve` checks all places alike."""
+    for each in reversed(list(settings)):
+        repeated: dict[str, Any] = {"multiple": True, "callback": _joined} if each.repeated else {}
+        function = click.option(each.flag, metavar=_metavar(each), help=_help(each), **repeated)(function)
+    return function
+
+
+def _help(option: Option) -> str:
+    text = re.sub(
+        r"`(\w+)`", lambda word: OPTIONS[word[1]].flag if word[1] in OPTIONS else word[0], option.help
+    )
+    if option.secret:
+        return f"{text} Better: {option.environment}."
+    if option.repeated:
+        return f"{text} May be repeated."
+    return f"{text} Default: {str(option.default).removesuffix('.0')}." if option.default else text
+
+
+def _joined(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> str | None:
+    return ",".join(given) or None
+
+
+def _metavar(option: Option) -> str:
+    if isinstance(option.values.rule, tuple):
+        return "|".join(map(str, option.values.rule))
+    if option.url:
+        return "URL"
+    return option.metavar or ("SECONDS" if unit_of(option.name) == "seconds" else "NUMBER")
 
 
 def engine_options(function: F) -> F:
     """Add the options that say where the cluster lives."""
-    for option in reversed(_ENGINE):
-        function = option(function)
-    return function
+    return _with_settings(function, (each for each in OPTIONS.values() if each.for_clients))
 
 
 def node_options(function: F) -> F:
-    """Add the options of a command that runs nodes."""
-    for option in reversed(_NODE):
-        function = option(function)
-    return engine_options(function)
+    """Add the options of a command that runs nodes, except for their name."""
+    return _with_settings(function, (each for each in OPTIONS.values() if each.name != "name"))
+
+
+def name_option(function: F) -> F:
+    """Add the option that names a single node."""
+    return _with_settings(function, [OPTIONS["name"]])
 
 
 def epilog(*examples: str) -> str:

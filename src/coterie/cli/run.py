@@ -17,7 +17,18 @@ import click
 from ..errors import InvalidConfiguration
 from ..kernel.telemetry.log_output import configure
 from ..node import App, Node, NodeConfig, Ports
-from .options import Command, as_json, epilog, load, node_options, note_exposed, place_of, run_async, target
+from .options import (
+    Command,
+    as_json,
+    epilog,
+    load,
+    name_option,
+    node_options,
+    note_exposed,
+    place_of,
+    run_async,
+    target,
+)
 from .output import echo, forget_reader, json_line
 
 __all__ = ["command", "serve"]
@@ -34,7 +45,7 @@ __all__ = ["command", "serve"]
     ),
 )
 @target
-@click.option("--name", metavar="NAME", help="The node's name; made up if not given.")
+@name_option
 @click.option("--until-eof", is_flag=True, help="Stop when standard input ends, as with its parent process.")
 @click.option("--console", is_flag=True, help="Serve the console without a login. Never behind a proxy.")
 @node_options

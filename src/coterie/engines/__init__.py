@@ -18,7 +18,6 @@ from ..ports.log import LogGuarantees
 from ..ports.store import StoreGuarantees
 
 __all__ = [
-    "DEFAULT_URL",
     "all_engines",
     "configurations",
     "engines_that_outlive",
@@ -39,9 +38,6 @@ _BUILT_IN = (
     "kafka",
     "rabbitmq",
 )
-
-DEFAULT_URL = "sqlite:///{data}/{app}.db"
-"""The engine of an app when none is named."""
 
 
 def all_engines() -> Iterator[EngineDescriptor]:

@@ -2,12 +2,12 @@
 
 from ..gateway.admin.facts import NodeFacts, NodeStatus
 from ..kernel import NodeConfig, Ports
-from ..kernel.settings.config import resolve
 from .app import App
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine
 from .mount import MountedNode, asgi
 from .node import Node
+from .settings import resolve
 from .target import load_app
 
 __all__ = [

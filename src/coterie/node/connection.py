@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from ..gateway.admin.facts import NodeStatus
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
-from ..kernel.settings.config import resolve
 from ..ports.context import CURRENT
 from .opening import open_runtime
+from .settings import resolve
 
 __all__ = ["Connection", "connect"]
 

@@ -13,10 +13,10 @@ import msgspec
 from ..calls.services import ServiceDeclarations
 from ..kernel import NodeConfig
 from ..kernel.sessions.session import Sessions
-from ..kernel.settings.config import resolve
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
 from .node import Node
+from .settings import resolve
 
 if TYPE_CHECKING:
     from ..gateway import Gateway

@@ -37,6 +37,7 @@ __all__ = [
     "check_fields",
     "check_known",
     "fields_of",
+    "unit_of",
 ]
 
 DAY_S = 86400
@@ -89,12 +90,12 @@ class Range:
             bounds |= {"and at most": most, "and below": self.below}
         given = [(words, bound) for words, bound in bounds.items() if bound is not None]
         text = " ".join(f"{words} {_shown(bound, owner)}" for words, bound in given)
-        unit, last = self.unit or _unit_of(name), given[-1][1]
+        unit, last = self.unit or unit_of(name), given[-1][1]
         if unit and not isinstance(last, str):
             text += f" {unit.removesuffix('s') if last == 1 else unit}"
             if unit == "seconds" and last > DAY_S:
                 text += f" ({last / DAY_S:,g} days)"
-        return f"{text}, or 0" if self.or_zero else text
+        return f"{text}, or 0" if self.or_zero and self.least != 0 else text
 
     @property
     def is_relative(self) -> bool:
@@ -124,7 +125,8 @@ def _shown(bound: float | str, owner: object) -> str:
     return f"{bound:,.12g}" if bound >= 10_000 else f"{bound:g}"
 
 
-def _unit_of(name: str) -> str:
+def unit_of(name: str) -> str:
+    """Return the unit that the first word of `name` ends in; empty if there is none."""
     name = name.partition(" ")[0]
     if name.endswith("per_s"):
         return "per second"

@@ -10,9 +10,9 @@ from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from ..engines import DEFAULT_URL
 from ..engines.memory.network import MemoryNetwork
 from ..errors import InvalidConfiguration
+from ..kernel.settings.config import DEFAULT_URL
 from ..node import Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine

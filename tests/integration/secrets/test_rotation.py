@@ -13,8 +13,7 @@ import pytest
 from coterie import App, CoterieError
 from coterie.errors import PermissionDenied
 from coterie.kernel.secrets import Secret
-from coterie.kernel.settings.config import resolve
-from coterie.node import Node, NodeConfig
+from coterie.node import Node, NodeConfig, resolve
 from coterie.node.engines import open_engine
 from coterie.ports.log import Record
 from coterie.ports.system import SystemClock, SystemEntropy

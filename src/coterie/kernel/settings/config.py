@@ -1,49 +1,36 @@
-"""A node's configuration: each value, where it came from, and what is wrong with it.
+"""The settings of a node. Each is declared once, as a field of `NodeConfig`.
 
-The order of precedence is command line, environment, `coterie.toml`, default. `coterie config`
-prints the outcome.
+Its check, its option, its environment variable, its key in `coterie.toml` and its row in
+docs/configuration.md all follow from that field. `coterie.node.settings` finds the values.
 """
 
 from __future__ import annotations
 
-import codecs
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Annotated, Any, Literal, TypeVar
 from urllib.parse import quote
 
 import msgspec
 
-from ...engines import DEFAULT_URL, find_engine
-from ...errors import InvalidConfiguration, most_similar
+from ...errors import InvalidConfiguration
 from ...ports import mask_url
-from ...ports.engine import RotatingUrl
+from ...ports.ranges import DAY_S, Field, Range, check_fields, fields_of
+from ..secrets import Secret
 from ..telemetry.logs import parse_levels
 from .addresses import parse_advertise
+from .edges import check_centre, parse_sync
 
-if TYPE_CHECKING:
-    from ..secrets import Secret
+__all__ = ["CONFIG_FILE", "DEFAULT_URL", "MIN_AUDIT_S", "OPTIONS", "REMOVED", "NodeConfig", "Option"]
 
-__all__ = [
-    "CONFIG_FILE",
-    "MIN_AUDIT_S",
-    "OPTIONS",
-    "REMOVED",
-    "SOURCES",
-    "NodeConfig",
-    "Option",
-    "Setting",
-    "refuse_removed",
-    "resolve",
-]
+T = TypeVar("T")
 
-_SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=|,\s*(?:postgres|postgresql|sqlite)://")
-"""Finds `NAME=URL`, or a second database after a comma."""
 CONFIG_FILE = "coterie.toml"
-MIN_AUDIT_S = 30 * 86400
+DEFAULT_URL = "sqlite:///{data}/{app}.db"
+"""The engine of an app when none is named."""
+MIN_AUDIT_S = 30 * DAY_S
 
 REMOVED: dict[str, str] = {
     "wire": "nodes call each other directly, at their --listen addresses; see docs/deploy.md#behind-nat",
@@ -53,85 +40,147 @@ REMOVED: dict[str, str] = {
 }
 """The settings that no longer exist, each with what to use instead."""
 
+_SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=|,\s*(?:postgres|postgresql|sqlite)://")
+"""Finds `NAME=URL`, or a second database after a comma."""
+
+
+class Option(msgspec.Struct, frozen=True, kw_only=True):
+    """One setting as people give it."""
+
+    name: str
+    default: object
+    values: Field
+    help: str
+    metavar: str
+    """What stands for the value in `--help`; empty if the name or the type says it."""
+    url: bool = False
+    """Whether it is the URL of an engine, which may have a password."""
+    secret: bool = False
+    for_clients: bool = False
+    """Whether it is needed to reach the cluster, so that commands which run no node take it too."""
+    repeated: bool = False
+    """Whether the option may be given several times, for a list that is separated by commas."""
+
+    @property
+    def environment(self) -> str:
+        return f"COTERIE_{self.name.upper()}"
+
+    @property
+    def flag(self) -> str:
+        return f"--{self.name.replace('_', '-')}"
+
+    @property
+    def indirect_keys(self) -> tuple[str, ...]:
+        """The keys that name a file or a command from which to get it. Only credentials have them."""
+        return (f"{self.name}_file", f"{self.name}_command") if self.url or self.secret else ()
+
+
+def _setting(default: T, text: str, metavar: str = "", **traits: bool) -> T:
+    """Declare a field that people can set. `text` is its help, and `traits` are those of `Option`."""
+    shown = not (traits.get("url") or traits.get("secret"))
+    return field(default=default, repr=shown, metadata={"help": text, "metavar": metavar, **traits})
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeConfig:
     """What a node needs to know besides its program. Validated on construction."""
 
-    name: str = ""
-    """The node's name; empty for one made up at the start."""
-    engine: str = field(default="", repr=False)
-    """The URL of the engine; empty for SQLite in the data directory."""
-    store: str = field(default="", repr=False)
-    """The URL of the engine for state, when it is not `engine`."""
-    log: str = field(default="", repr=False)
-    """The URL of the engine for events, when it is not `engine`."""
-    listen: str = "127.0.0.1:0"
-    """Where the node listens for other nodes: `host:port` (port 0 for any free one) or `unix:/path`."""
-    advertise: str = ""
-    """The `host` or `host:port` that other nodes connect to, if it differs from `listen`."""
-    http: str = "127.0.0.1:8000"
-    """Where the HTTP gateway listens, or `off`."""
-    data: str = ".coterie"
-    """The directory of the embedded engine's files, as seen from where the node is started."""
-    cluster_key: str = field(default="", repr=False)
-    """A secret that all nodes share, from `coterie key`. Between hosts it gives them mutual TLS."""
-    certificates: str = ""
-    """The directory with the host's certificate, key and roots; by default `<data>/<app>.tls`, if present."""
-    tls: str = "auto"
-    """`auto`; `always` for TLS on loopback too; `mesh` for none, if proxies encrypt the traffic already."""
-    tls_members: str = ""
-    """Further certificate identities with full access, as nodes have: comma-separated patterns with `*`."""
-    tls_peers: str = ""
-    """The identities of other apps, in the same form. They reach only exported services."""
-    http_token: str = field(default="", repr=False)
-    """A bearer token that HTTP clients must send; needed to listen beyond loopback."""
-    edge_maps: str = ""
-    """In the centre: the maps that edge nodes may use, separated by commas. Empty refuses all edges."""
-    edge: str = ""
-    """Makes this an edge node: the `wss://` URLs of the centre's gateways, separated by commas."""
-    sync: str = ""
-    """What an edge keeps a copy of: `MAP=PREFIX` or `MAP`, separated by commas."""
-    sync_every_s: float = 0.0
-    """For how many seconds an edge stays disconnected after each sync; 0 to stay connected."""
-    local_services: str = ""
-    """The services that an edge's clients call on the edge, and not in the centre, separated by commas."""
-    edge_token: str = field(default="", repr=False)
-    """The API key or other bearer token that an edge sends to the centre."""
-    edge_ca: str = ""
-    """The PEM file with the roots by which an edge verifies the centre; by default those of the system."""
-    edge_certificate: str = ""
-    """The PEM file with an edge's client certificate and its key."""
-    lease_s: float = 0.0
-    """How long a silent node stays a member and keeps its locks, in seconds; 0 for what the engine needs."""
-    gossip_s: float = 0.5
-    """How often nodes ask each other whether they live, in seconds; 0 for never."""
-    drain_s: float = 20.0
-    """How long a node that was told to stop waits for what it accepted, in seconds."""
-    shutdown_delay_s: float | None = None
-    """For how many seconds of `drain_s` it still takes requests; by default 8 behind a load balancer."""
-    replies_s: float = 86400.0
-    """How long the replies of idempotent calls are kept at least, in seconds."""
-    runs_s: float = 7 * 86400.0
-    """How long the runs of workflows are kept after they end, with their ids and results, in seconds."""
-    audit_s: float = 400 * 86400.0
-    """How long the audit log keeps an event, in seconds; at least 30 days."""
-    zone: str = ""
-    """Where the node is, for callers that prefer what is near: a rack, a data centre, a region."""
-    weight: float = 1.0
-    """The node's share of the calls, relative to the weights of the other nodes."""
-    tracing: str = "on"
-    """`off` records no spans. The node still passes on the trace context of calls."""
-    trace_sample: float | None = None
-    """The share of new traces to record, 0 to 1; by default one a second for each operation."""
-    trace_slow_s: float = 1.0
-    """A call that takes this many seconds leaves a span even if it is not sampled."""
-    trace_incoming_per_s: float = 100.0
-    """How many traces a second a node records because HTTP clients, events or other apps ask for it."""
-    log_level: str = ""
-    """Which lines are logged, as in `info,coterie.topics=debug`; by default warnings and errors."""
-    log_format: str = "text"
-    """`text`, which is coloured on a terminal; `color` for colours anywhere; or `json`."""
+    name: str = _setting("", "The node's name; by default one made up at the start.", "NAME")
+    engine: str = _setting("", "The engine; by default SQLite in `data`.", url=True, for_clients=True)
+    store: str = _setting("", "The engine for state, if it is not `engine`.", url=True, for_clients=True)
+    log: str = _setting("", "The engine for events, if it is not `engine`.", url=True, for_clients=True)
+    listen: str = _setting(
+        "127.0.0.1:0",
+        "Where it listens for other nodes (port 0: any free one), or `unix:/path`.",
+        "HOST:PORT",
+    )
+    advertise: str = _setting("", "Where other nodes reach it, if not at `listen`.", "HOST[:PORT]")
+    http: str = _setting("127.0.0.1:8000", "Where the HTTP gateway listens, or `off`.", "HOST:PORT|off")
+    data: str = _setting(".coterie", "Where the embedded engine keeps its files.", "DIR", for_clients=True)
+
+    cluster_key: str = _setting(
+        "", "The nodes' shared secret, from `coterie key`.", "KEY", secret=True, for_clients=True
+    )
+    certificates: str = _setting(
+        "", "The host's certificate, key and roots; by default `<data>/<app>.tls`.", "DIR", for_clients=True
+    )
+    tls: Literal["auto", "always", "mesh"] = _setting(
+        "auto", "`always` for TLS on loopback too; `mesh` for none, if proxies encrypt.", for_clients=True
+    )
+    tls_members: str = _setting(
+        "", "Further identities with full access: comma-separated, with `*`.", "PATTERNS", for_clients=True
+    )
+    tls_peers: str = _setting(
+        "", "The identities of other apps, which reach only exported services.", "PATTERNS", for_clients=True
+    )
+    http_token: str = _setting(
+        "", "The bearer token that HTTP clients must send; needed beyond loopback.", "TOKEN", secret=True
+    )
+
+    edge_maps: str = _setting(
+        "", "In the centre: the maps that edges may use, comma-separated. Empty refuses all edges.", "NAMES"
+    )
+    edge: str = _setting(
+        "", "Makes this an edge node: the centre's `wss://` URLs, comma-separated.", "URL", for_clients=True
+    )
+    sync: str = _setting(
+        "", "The maps that an edge keeps a copy of, separated by commas.", "MAP[=PREFIX]", repeated=True
+    )
+    sync_every_s: Annotated[float, Range(0, 366 * DAY_S)] = _setting(
+        0.0, "How long an edge stays disconnected after each sync; 0 to stay connected."
+    )
+    local_services: str = _setting(
+        "", "The services that an edge calls on itself, not in the centre; comma-separated.", "NAMES"
+    )
+    edge_token: str = _setting("", "The API key or token that an edge sends.", "TOKEN", secret=True)
+    edge_ca: str = _setting(
+        "", "The roots by which an edge verifies the centre, if not the system's.", "FILE"
+    )
+    edge_certificate: str = _setting("", "The PEM file with an edge's client certificate and key.", "FILE")
+
+    lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = _setting(
+        0.0, "How long a silent node stays a member and keeps its locks; 0 for what the engine needs."
+    )
+    gossip_s: Annotated[float, Range(0.02, 3600, or_zero=True)] = _setting(
+        0.5, "How often nodes ask each other whether they live; 0 for never."
+    )
+    drain_s: Annotated[float, Range(0, DAY_S)] = _setting(
+        20.0, "How long a node that was told to stop waits for what it accepted."
+    )
+    shutdown_delay_s: Annotated[float, Range(0, below="drain_s", or_zero=True)] | None = _setting(
+        None, "For how much of `drain_s` it still takes requests; by default 8 s behind a load balancer."
+    )
+    replies_s: Annotated[float, Range(1, 366 * DAY_S)] = _setting(
+        86400.0, "How long the replies of idempotent calls are kept at least."
+    )
+    runs_s: Annotated[float, Range(3600, 366 * DAY_S)] = _setting(
+        7 * 86400.0, "How long the runs of workflows are kept after they end, with their ids and results."
+    )
+    audit_s: Annotated[float, Range(MIN_AUDIT_S)] = _setting(
+        400 * 86400.0, "How long the audit log keeps an event."
+    )
+    zone: str = _setting("", "The node's rack or region, for callers that prefer what is near.", "NAME")
+    weight: Annotated[float, Range(above=0, most=1_000_000)] = _setting(
+        1.0, "The node's share of the calls, relative to the weights of the other nodes."
+    )
+
+    tracing: Literal["on", "off"] = _setting("on", "`off` records no spans, but passes trace contexts on.")
+    trace_sample: Annotated[float, Range(0, 1)] | None = _setting(
+        None, "The share of new traces to record; by default one a second for each operation.", "SHARE"
+    )
+    trace_slow_s: Annotated[float, Range(0, DAY_S)] = _setting(
+        1.0, "A call that takes this long leaves a span even if it is not sampled."
+    )
+    trace_incoming_per_s: Annotated[float, Range(0, 1_000_000)] = _setting(
+        100.0, "How many traces a node records because HTTP clients, events or other apps ask for it."
+    )
+    log_level: str = _setting(
+        "", "What is logged, as in `info,coterie.topics=debug`; by default warnings and errors.", "LEVELS"
+    )
+    log_format: Literal["text", "color", "json"] = _setting(
+        "text", "How lines are written. `text` is coloured on a terminal, and `color` anywhere."
+    )
+
     policy: Mapping[str, Any] = field(default_factory=dict)
     """The table `[policy]` of the file: what replaces values of the policies that the program declares."""
     admission: Mapping[str, Any] = field(default_factory=dict)
@@ -142,89 +191,40 @@ class NodeConfig:
     """The settings that come from a file or a command, and so may change while the node runs."""
 
     def __post_init__(self) -> None:
-        for name in ("listen", "http"):
-            _check_address(name, getattr(self, name), off=name == "http")
+        check_fields(self)
+        self._check_names()
+        self._check_addresses()
         self._check_urls()
         self._check_tls()
-        self._check_tracing()
-        self._check_deployment()
-        self._check_logs()
-        if self.edge or self.sync or self.sync_every_s or self.local_services:
-            from .edges import check_edge
+        parse_levels(self.log_level)
+        if self.edge:
+            self._check_edge()
+        elif self.sync or self.sync_every_s or self.local_services:
+            raise InvalidConfiguration(
+                "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
+            )
 
-            check_edge(self)
+    def _check_names(self) -> None:
         if len(self.name) > 64 or not self.name.isprintable() or set(self.name) & {" ", "/"}:
             raise InvalidConfiguration(
                 f"a node's name must have at most 64 printable characters, no space and no slash, "
                 f"not {self.name!r}"
             )
-        if self.lease_s and not 0.2 <= self.lease_s <= 3600:
-            raise InvalidConfiguration(
-                f"lease_s must be between 0.2 and 3600 seconds, or 0, not {self.lease_s}"
-            )
-        if self.gossip_s and not 0.02 <= self.gossip_s <= 3600:
-            raise InvalidConfiguration(
-                f"gossip_s must be between 0.02 and 3600 seconds, or 0, not {self.gossip_s}"
-            )
-        if not 3600 <= self.runs_s <= 86400 * 366:
-            raise InvalidConfiguration(
-                f"runs_s must be between 3600 and {86400 * 366} seconds (366 days), not {self.runs_s}"
-            )
-        if not 1 <= self.replies_s <= 86400 * 366:
-            raise InvalidConfiguration(
-                f"replies_s must be between 1 and {86400 * 366} seconds (366 days), not {self.replies_s}"
-            )
-        if not 0 < self.weight <= 1e6:
-            raise InvalidConfiguration(f"weight must be above 0 and at most 1000000, not {self.weight}")
         if len(self.zone) > 64 or not self.zone.isprintable():
             raise InvalidConfiguration(f"zone must have at most 64 printable characters, not {self.zone!r}")
-        if self.cluster_key and len(self.cluster_key) < 16:
-            raise InvalidConfiguration("cluster_key must have at least 16 characters")
 
-    def _check_tls(self) -> None:
-        if self.tls not in {"auto", "always", "mesh"}:
-            raise InvalidConfiguration(f"tls must be auto, always or mesh, not {self.tls!r}")
-        if self.tls == "mesh" and (self.certificates or self.tls == "always"):
-            raise InvalidConfiguration(
-                "certificates and tls=always have no effect together with tls=mesh",
-                hint="remove one side",
-            )
-        if self.tls == "mesh" and (self.tls_members or self.tls_peers):
-            raise InvalidConfiguration(
-                "tls_members and tls_peers cannot be enforced together with tls=mesh",
-                hint="remove one side; without certificates, every caller has full access",
-            )
-
-    def _check_tracing(self) -> None:
-        if self.tracing not in {"on", "off"}:
-            raise InvalidConfiguration(f"tracing must be on or off, not {self.tracing!r}")
-        for name, most in {"trace_sample": 1, "trace_slow_s": 86400, "trace_incoming_per_s": 10**6}.items():
-            if not 0 <= (getattr(self, name) or 0) <= most:
-                raise InvalidConfiguration(f"{name} must be between 0 and {most}, not {getattr(self, name)}")
-
-    def _check_deployment(self) -> None:
+    def _check_addresses(self) -> None:
         if self.listen == "tunnel:0":
             raise InvalidConfiguration("listen is tunnel:0, but tunnels were removed", hint=REMOVED["tunnel"])
-        if not self.audit_s >= MIN_AUDIT_S:
-            raise InvalidConfiguration(
-                f"audit_s must be at least {MIN_AUDIT_S} (30 days), not {self.audit_s}"
-            )
+        on_tcp = not self.listen.startswith(("unix:", "memory:"))
+        if on_tcp:
+            _check_address("listen", self.listen, "unix:/path")
+        if self.http != "off":
+            _check_address("http", self.http, "off")
         if self.advertise:
             parse_advertise(self.advertise)
-            if self.listen.startswith(("unix:", "memory:")):
+            if not on_tcp:
                 raise InvalidConfiguration("advertise only applies to nodes that listen on a TCP port")
-        if not 0 <= self.drain_s <= 86400:
-            raise InvalidConfiguration(f"drain_s must be between 0 and 86400 seconds, not {self.drain_s}")
-        if self.shutdown_delay_s and not 0 < self.shutdown_delay_s < self.drain_s:
-            raise InvalidConfiguration(
-                f"shutdown_delay_s must be at least 0 and less than drain_s ({self.drain_s:g}), "
-                f"not {self.shutdown_delay_s}"
-            )
-
-    def _check_logs(self) -> None:
-        parse_levels(self.log_level)
-        if self.log_format not in {"text", "color", "json"}:
-            raise InvalidConfiguration(f"log_format must be text, color or json, not {self.log_format!r}")
 
     def _check_urls(self) -> None:
         if _SPLIT.search(self.store):
@@ -238,6 +238,31 @@ class NodeConfig:
                     f"{name} must be a URL, not {mask_url(url)!r}",
                     hint="for instance sqlite:///.coterie/shop.db",
                 )
+
+    def _check_tls(self) -> None:
+        if self.cluster_key and len(self.cluster_key) < 16:
+            raise InvalidConfiguration("cluster_key must have at least 16 characters")
+        if self.tls == "mesh" and self.certificates:
+            raise InvalidConfiguration(
+                "certificates have no effect together with tls=mesh", hint="remove one"
+            )
+        if self.tls == "mesh" and (self.tls_members or self.tls_peers):
+            raise InvalidConfiguration(
+                "tls_members and tls_peers cannot be enforced together with tls=mesh",
+                hint="remove one side; without certificates, every caller has full access",
+            )
+
+    def _check_edge(self) -> None:
+        parse_sync(self.sync)
+        for name in ("engine", "store", "log", "edge_maps"):
+            if getattr(self, name):
+                raise InvalidConfiguration(
+                    f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"
+                )
+        if not re.fullmatch(r"[!-~]*", self.edge_token):
+            raise InvalidConfiguration("edge_token must be printable ASCII without spaces")
+        for url in self.edge.split(","):
+            check_centre(url, mesh=self.tls == "mesh")
 
     def versions(self, name: str) -> tuple[str, ...]:
         """Return the values of a key or a token that are valid now. The node uses the first."""
@@ -258,178 +283,18 @@ class NodeConfig:
         return Path(self.certificates or Path(self.data, f"{app}.tls"))
 
 
-def _check_address(name: str, address: str, *, off: bool) -> None:
-    if (off and address == "off") or (address.startswith(("unix:", "memory:")) and not off):
-        return
-    host, colon, port = address.rpartition(":")
-    if not colon or not host or not port.isdigit() or int(port) > 65535:
-        also = ", or off" if off else ", or unix:/path"
+def _check_address(name: str, address: str, alternative: str) -> None:
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65535:
         raise InvalidConfiguration(
-            f"{name} must be HOST:PORT{also}, not {address!r}", hint="port 0 takes any free one"
+            f"{name} must be HOST:PORT, or {alternative}, not {address!r}", hint="port 0 takes any free one"
         )
 
 
-class Option(msgspec.Struct, frozen=True):
-    """One setting as people give it."""
-
-    name: str
-    parse: Callable[[str], Any]
-    secret: bool = False
-
-    @property
-    def environment(self) -> str:
-        return f"COTERIE_{self.name.upper()}"
-
-    @property
-    def flag(self) -> str:
-        return f"--{self.name.replace('_', '-')}"
-
-
-class Setting(msgspec.Struct, frozen=True):
-    """A setting's value and where it came from."""
-
-    option: Option
-    value: Any
-    source: str
-
-
-_TABLES = ("policy", "admission", "gateway")
-"""Of the file only; what stands in them is checked when a node starts."""
-
-_SECRETS = frozenset({"cluster_key", "edge_token", "http_token"})
-_URLS = ("engine", "store", "log")
-SOURCES = tuple(f"{name}_{kind}" for name in (*_URLS, *sorted(_SECRETS)) for kind in ("file", "command"))
-"""Further keys of the file, and variables, that say where to get a setting that may hold a secret."""
-
 OPTIONS: Mapping[str, Option] = {
-    each.name: Option(each.name, float if "float" in str(each.type) else str, each.name in _SECRETS)
+    each.name: Option(
+        name=each.name, default=each.default, values=fields_of(NodeConfig)[each.name], **each.metadata
+    )
     for each in fields(NodeConfig)
-    if each.name not in {*_TABLES, "secrets"}
+    if each.metadata
 }
-
-
-def resolve(
-    command_line: Mapping[str, Any], environ: Mapping[str, str], directory: Path | None = None
-) -> tuple[NodeConfig, list[Setting]]:
-    """Return the configuration and each setting's source.
-
-    `command_line` has the options that were given, by name; None stands for not given. Raises
-    `InvalidConfiguration` for unknown keys and for values that cannot be right, naming the source.
-    """
-    path = (directory or Path()) / CONFIG_FILE
-    file = _read_file(path)
-    for variable in environ:
-        if variable.startswith("COTERIE_"):
-            refuse_removed(variable.removeprefix("COTERIE_").lower(), f"environment ({variable})")
-    defaults = NodeConfig()
-    settings, secrets = [], {}
-    for name, option in OPTIONS.items():
-        if command_line.get(name) is not None:
-            setting = Setting(option, command_line[name], f"command line ({option.flag})")
-        elif secret := _secret(option, environ, file, path):
-            secrets[name] = secret
-            setting = Setting(option, secret.versions()[0], secret.source)
-        elif option.environment in environ:
-            setting = Setting(option, environ[option.environment], f"environment ({option.environment})")
-        elif name in file:
-            setting = Setting(option, file[name], str(path))
-        else:
-            setting = Setting(option, getattr(defaults, name), "default")
-        settings.append(_parsed(setting))
-    if any(each.option.name == "edge" and each.value for each in settings):  # An edge opens no port unasked.
-        http = Setting(OPTIONS["http"], defaults.http, "default")
-        settings = [Setting(http.option, "off", "default") if each == http else each for each in settings]
-    values = {setting.option.name: setting.value for setting in settings}
-    values |= {name: RotatingUrl(secrets[name].versions) for name in _URLS if name in secrets}
-    try:
-        tables: Any = {name: _table(file, name, path) for name in _TABLES}
-        return NodeConfig(**values, **tables, secrets=secrets), settings
-    except InvalidConfiguration as error:
-        given = [f"{s.option.name} from {s.source}" for s in settings if s.source != "default"]
-        about = [text for text in given if text.split(" ", 1)[0] in error.message]
-        raise InvalidConfiguration(
-            f"{error.message} [{'; '.join(about)}]" if about else error.message, hint=error.hint
-        ) from error
-
-
-def refuse_removed(key: str, source: str) -> None:
-    """Raise `InvalidConfiguration` if `key` sets, or says where to get, a setting that no longer exists."""
-    name = key if key in REMOVED else key.removesuffix("_file").removesuffix("_command")
-    if name in REMOVED:
-        raise InvalidConfiguration(f"the setting {name} was removed [{source}]", hint=REMOVED[name])
-
-
-def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path) -> Secret | None:
-    """Return where a setting comes from, if that is a file or a command."""
-    name = option.name
-    keys = (name, f"{name}_file", f"{name}_command")
-    if keys[1] not in SOURCES:
-        return None
-    given = {key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ}
-    given = given or {key: file[key] for key in keys if key in file}
-    if len(given) > 1:
-        raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
-    if not given or name in given:
-        return None
-    ((key, source),) = given.items()
-    if type(source) is not str or not source:
-        raise InvalidConfiguration(f"{key} must be text, and not empty")
-    from ..secrets import Secret
-
-    if key == keys[1]:
-        secret = Secret(name, env=option.environment, file=(path.parent / source).absolute())
-    else:
-        secret = Secret(name, env=option.environment, command=source)
-    secret.require(_check_lines if option.secret else partial(_check_new_url, secret.versions()[0]))
-    return secret
-
-
-def _check_lines(versions: tuple[str, ...]) -> None:
-    if len(versions) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in versions):
-        raise InvalidConfiguration("it must have 1 to 4 lines of at least 16 characters, without spaces")
-
-
-def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
-    places = {(url.partition(":")[0], url.partition("@")[2] or url) for url in (first, versions[0])}
-    if versions[0] != first and (len(places) > 1 or not find_engine(first).rotates_login):
-        raise InvalidConfiguration("this change of the URL needs a restart of the node")
-
-
-def _parsed(setting: Setting) -> Setting:
-    option = setting.option
-    if setting.value is None:
-        return setting
-    if not isinstance(setting.value, str) and option.parse is str:
-        given = "a secret number" if option.secret else repr(setting.value)
-        raise InvalidConfiguration(f"{option.name} must be text, not {given} [{setting.source}]")
-    try:
-        return Setting(option, option.parse(setting.value), setting.source)
-    except (TypeError, ValueError):
-        raise InvalidConfiguration(
-            f"{option.name} must be a number, not {setting.value!r} [{setting.source}]"
-        ) from None
-
-
-def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
-    table = file.get(name, {})
-    if not isinstance(table, Mapping):
-        raise InvalidConfiguration(f"{path}: {name} must be a table, not {table!r}", hint=f"[{name}]")
-    return table
-
-
-def _read_file(path: Path) -> Mapping[str, Any]:
-    try:
-        content: Mapping[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
-    except FileNotFoundError:
-        return {}
-    except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
-        raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
-    for key in content:
-        refuse_removed(key, str(path))
-        if key not in {*OPTIONS, *_TABLES, *SOURCES}:
-            near = most_similar(key, [*OPTIONS, *_TABLES, *SOURCES])
-            raise InvalidConfiguration(
-                f"{path} has an unknown key {key!r}",
-                hint=f"did you mean {near!r}?" if near else f"known keys: {', '.join(OPTIONS)}",
-            )
-    return content

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from ...errors import InvalidConfiguration
 from ...ports import mask_url
 
-if TYPE_CHECKING:
-    from .config import NodeConfig
-
-__all__ = ["check_edge", "parse_sync"]
+__all__ = ["check_centre", "parse_sync"]
 
 _URL = re.compile(r"(wss?)://([\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(/[\w./~%-]*)?", re.ASCII)
 _MAX_PREFIXES = 64
@@ -32,31 +28,16 @@ def parse_sync(text: str) -> dict[str, list[str]]:
     return prefixes
 
 
-def check_edge(config: NodeConfig) -> None:
-    """Raise `InvalidConfiguration` unless the settings are those of an edge node."""
-    if not config.edge:
+def check_centre(url: str, *, mesh: bool) -> None:
+    """Raise `InvalidConfiguration` unless an edge can safely dial `url`. A `mesh` encrypts by itself."""
+    found = _URL.fullmatch(url)
+    if found is None or int(found[3] or 0) > 65535:
         raise InvalidConfiguration(
-            "sync, sync_every_s and local_services apply only to edge nodes", hint="add --edge wss://HOST"
+            f"edge must be wss://HOST[:PORT][/PATH], not {mask_url(url.partition('?')[0])!r}",
+            hint="name the HTTP gateway of the centre; credentials go in COTERIE_EDGE_TOKEN",
         )
-    parse_sync(config.sync)
-    for name in ("engine", "store", "log", "edge_maps"):
-        if getattr(config, name):
-            raise InvalidConfiguration(
-                f"{name} is a setting of the centre, and has no effect on an edge", hint="remove it here"
-            )
-    if not 0 <= config.sync_every_s <= 366 * 86400:
-        raise InvalidConfiguration(f"sync_every_s must be between 0 and a year, not {config.sync_every_s}")
-    if not re.fullmatch(r"[!-~]*", config.edge_token):
-        raise InvalidConfiguration("edge_token must be printable ASCII without spaces")
-    for url in config.edge.split(","):
-        found = _URL.fullmatch(url)
-        if found is None or int(found[3] or 0) > 65535:
-            raise InvalidConfiguration(
-                f"edge must be wss://HOST[:PORT][/PATH], not {mask_url(url.partition('?')[0])!r}",
-                hint="name the HTTP gateway of the centre; credentials go in COTERIE_EDGE_TOKEN",
-            )
-        if found[1] == "ws" and found[2] not in {"localhost", "127.0.0.1", "[::1]"} and config.tls != "mesh":
-            raise InvalidConfiguration(
-                f"edge: {url} would send the token and the data unencrypted",
-                hint="use wss://, or --tls mesh if the network is encrypted already",
-            )
+    if found[1] == "ws" and found[2] not in {"localhost", "127.0.0.1", "[::1]"} and not mesh:
+        raise InvalidConfiguration(
+            f"edge: {url} would send the token and the data unencrypted",
+            hint="use wss://, or --tls mesh if the network is encrypted already",
+        )

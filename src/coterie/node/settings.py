@@ -1,0 +1,156 @@
+"""Finds the value of each setting, and remembers where it came from.
+
+The order of precedence is command line, environment, `coterie.toml`, default. `coterie config`
+prints the outcome.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ..engines import find_engine
+from ..errors import InvalidConfiguration
+from ..kernel.secrets import Secret
+from ..kernel.settings.config import CONFIG_FILE, OPTIONS, REMOVED, NodeConfig, Option
+from ..ports.engine import RotatingUrl
+from ..ports.ranges import check_known
+
+__all__ = ["KEYS", "Setting", "refuse_removed", "resolve"]
+
+KEYS = tuple(key for option in OPTIONS.values() for key in (option.name, *option.indirect_keys))
+"""What may be set in the file, and in capitals after `COTERIE_` in the environment."""
+
+_TABLES = ("policy", "admission", "gateway")
+"""Of the file only; what stands in them is checked when a node starts."""
+
+
+class Setting(msgspec.Struct, frozen=True):
+    """A setting's value and where it came from."""
+
+    option: Option
+    value: Any
+    source: str
+
+
+def resolve(
+    command_line: Mapping[str, Any], environ: Mapping[str, str], directory: Path | None = None
+) -> tuple[NodeConfig, list[Setting]]:
+    """Return the configuration and each setting's source.
+
+    `command_line` has the options that were given, by name; None stands for not given. Raises
+    `InvalidConfiguration` for unknown keys and for values that cannot be right, naming the source.
+    """
+    path = (directory or Path()) / CONFIG_FILE
+    file = _read_file(path)
+    for variable in environ:
+        if variable.startswith("COTERIE_"):
+            refuse_removed(variable.removeprefix("COTERIE_").lower(), f"environment ({variable})")
+    settings: dict[str, Setting] = {}
+    secrets: dict[str, Secret] = {}
+    for name, option in OPTIONS.items():
+        if command_line.get(name) is not None:
+            value, source = command_line[name], f"command line ({option.flag})"
+        elif secret := _secret(option, environ, file, path):
+            secrets[name] = secret
+            value, source = secret.versions()[0], secret.source
+        elif option.environment in environ:
+            value, source = environ[option.environment], f"environment ({option.environment})"
+        elif name in file:
+            value, source = file[name], str(path)
+        else:
+            value, source = option.default, "default"
+        settings[name] = Setting(option, _parsed(option, value, source), source)
+    if settings["edge"].value and settings["http"].source == "default":  # An edge opens no port unasked.
+        settings["http"] = Setting(OPTIONS["http"], "off", "default")
+    values = {name: setting.value for name, setting in settings.items()}
+    values |= {name: RotatingUrl(secret.versions) for name, secret in secrets.items() if OPTIONS[name].url}
+    values |= {name: _table(file, name, path) for name in _TABLES}
+    try:
+        return NodeConfig(**values, secrets=secrets), list(settings.values())
+    except InvalidConfiguration as error:
+        raise _with_sources(error, settings) from error
+
+
+def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) -> InvalidConfiguration:
+    """Return the error with the source of each setting that it names."""
+    words = re.findall(r"\w+", error.message)
+    given = {name: each.source for name, each in settings.items() if each.source != "default"}
+    sources = "; ".join(f"{name} from {source}" for name, source in given.items() if name in words)
+    return InvalidConfiguration(f"{error.message} [{sources}]" if sources else error.message, hint=error.hint)
+
+
+def refuse_removed(key: str, source: str) -> None:
+    """Raise `InvalidConfiguration` if `key` sets, or says where to get, a setting that no longer exists."""
+    name = key if key in REMOVED else key.removesuffix("_file").removesuffix("_command")
+    if name in REMOVED:
+        raise InvalidConfiguration(f"the setting {name} was removed [{source}]", hint=REMOVED[name])
+
+
+def _secret(option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path) -> Secret | None:
+    """Return where a setting comes from, if that is a file or a command."""
+    if not option.indirect_keys:
+        return None
+    name, keys = option.name, (option.name, *option.indirect_keys)
+    given = {key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ}
+    given = given or {key: file[key] for key in keys if key in file}
+    if len(given) > 1:
+        raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
+    if not given or name in given:
+        return None
+    ((key, source),) = given.items()
+    if type(source) is not str or not source:
+        raise InvalidConfiguration(f"{key} must be text, and not empty")
+    if key.endswith("_file"):
+        secret = Secret(name, env=option.environment, file=(path.parent / source).absolute())
+    else:
+        secret = Secret(name, env=option.environment, command=source)
+    secret.require(_check_lines if option.secret else partial(_check_new_url, secret.versions()[0]))
+    return secret
+
+
+def _check_lines(versions: tuple[str, ...]) -> None:
+    if len(versions) > 4 or any(len(each) < 16 or " " in each or each[0] == "#" for each in versions):
+        raise InvalidConfiguration("it must have 1 to 4 lines of at least 16 characters, without spaces")
+
+
+def _check_new_url(first: str, versions: tuple[str, ...]) -> None:
+    places = {(url.partition(":")[0], url.partition("@")[2] or url) for url in (first, versions[0])}
+    if versions[0] != first and (len(places) > 1 or not find_engine(first).rotates_login):
+        raise InvalidConfiguration("this change of the URL needs a restart of the node")
+
+
+def _parsed(option: Option, value: object, source: str) -> object:
+    """Return a value in the type of its setting, if it can be one. `NodeConfig` checks the numbers."""
+    if isinstance(value, str) or (option.values.kind is float and type(value) is int):
+        return option.values.parse(option.name, str(value))
+    if option.values.kind is str:
+        given = "a secret number" if option.secret else repr(value)
+        raise InvalidConfiguration(f"{option.name} must be text, not {given} [{source}]")
+    return value
+
+
+def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
+    table = file.get(name, {})
+    if not isinstance(table, Mapping):
+        raise InvalidConfiguration(f"{path}: {name} must be a table, not {table!r}", hint=f"[{name}]")
+    return table
+
+
+def _read_file(path: Path) -> Mapping[str, Any]:
+    try:
+        content: Mapping[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
+    except FileNotFoundError:
+        return {}
+    except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
+        raise InvalidConfiguration(f"{path} cannot be read: {error}") from error
+    for key in content:
+        refuse_removed(key, str(path))
+        check_known(key, (*KEYS, *_TABLES), f"{path} has an unknown key {key!r}")
+    return content
