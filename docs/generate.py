@@ -69,7 +69,7 @@ async def wires() -> dict[str, WireGuarantees]:
 
 def guarantee_tables() -> str:
     """Return what each engine guarantees, port by port."""
-    rows: list[tuple[str, StoreGuarantees | LogGuarantees]] = [
+    rows = [
         (f"`{engine.name}:` {configuration}".rstrip(), each)
         for engine in all_engines()
         for configuration, guarantees in configurations(engine).items()

@@ -16,9 +16,9 @@ from tempfile import mkdtemp
 from typing import Any, Self, TypeVar, cast
 
 from coterie.testing import lab
-from coterie.testing.lab.binaries import find
 from coterie.testing.lab.network import Address
 from coterie.testing.lab.process import KeeperHandle
+from coterie.testing.lab.registry import find
 
 T = TypeVar("T")
 A = TypeVar("A", bound=AbstractAsyncContextManager[Any])

@@ -13,7 +13,7 @@ import click
 
 from ..errors import InvalidArgument
 from ..testing import lab
-from ..testing.lab.binaries import PROGRAMS
+from ..testing.lab.registry import PROGRAMS
 from .options import Command, Group, as_json, epilog, run_async
 from .output import echo, print_json, print_table
 

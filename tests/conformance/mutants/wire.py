@@ -385,7 +385,7 @@ def closes_all_channels() -> Replacements:
     """Closing one channel loses the calls of others to the same address."""
 
     def lose_calls(self: MemoryChannel, node: str | None, why: str) -> None:
-        for call in [call for mine in self._calls for call in mine.listener._calls]:
+        for call in [*self._wire.reach(self.address)._calls] if self._calls else ():
             call.lose(why)
 
     return {MemoryChannel: {"lose_calls": lose_calls}}
@@ -411,8 +411,8 @@ def never_connects_again() -> Replacements:
 
     def first_only(self: MemoryChannel, request: Request, *, stream: bool) -> MemoryCall:
         call = begin(self, request, stream=stream)
-        known = listeners.setdefault(self, call.listener)
-        if known is not call.listener:
+        listener = self._wire.reach(self.address)
+        if listeners.setdefault(self, listener) is not listener:
             raise Unavailable("lost", outcome=Outcome.NOT_APPLIED)
         return call
 

@@ -12,7 +12,7 @@ import pytest
 from coterie.testing import lab
 from coterie.testing.lab import Cluster, LabError, NetworkKind
 from coterie.testing.lab.admin import redis_command
-from coterie.testing.lab.binaries import PROGRAMS, find
+from coterie.testing.lab.registry import PROGRAMS, find
 
 pytestmark = [pytest.mark.servers("nats"), pytest.mark.slow("src/coterie/testing/lab")]
 

@@ -19,10 +19,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from ...engines.tcp import TcpWire
 from ...errors import Outcome, Unavailable
 from ...gateway.admin.demo import DemoReply
 from ...node import NodeConfig, open_engine
+from ...node.engines import open_wire
 from ...ports.system import SystemClock, SystemEntropy
 from ...testing.lab.network import Conditions, reserve_port
 from ...testing.lab.proxy import Link, Proxy
@@ -107,7 +107,7 @@ class DemoCluster:
             proxy = Proxy(("127.0.0.1", own), name, lambda _: "", lambda *_: self._link, None)
             await proxy.start(public)
             stack.push_async_callback(proxy.close)
-        wire = TcpWire(entropy=SystemEntropy())
+        wire = open_wire(NodeConfig(), entropy=SystemEntropy())
         stack.push_async_callback(wire.close)
         await wire.listen(direct["database"], handlers_of(engine.store))
 

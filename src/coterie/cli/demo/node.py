@@ -6,12 +6,11 @@ import os
 
 import msgspec
 
-from ...engines.tcp import TcpWire
-from ...engines.tcp.channel import TcpChannel
 from ...kernel.telemetry.log_output import configure
 from ...node import NodeConfig, Ports, load_app
 from ...ports.store import StoreGuarantees
 from ...ports.system import SystemClock, SystemEntropy
+from ...testing.lab.routed_wire import RoutedWire
 from ..options import run_async
 from ..run import serve
 from .remote_store import RemoteStore
@@ -34,12 +33,8 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 async def _run(plan: Plan) -> None:
-    class RoutedWire(TcpWire):
-        def connect(self, address: str) -> TcpChannel:
-            return super().connect(plan.routes.get(address, address))
-
     entropy = SystemEntropy()
-    wire = RoutedWire(entropy=entropy)
+    wire = RoutedWire(plan.routes, entropy=entropy)
     store = RemoteStore(wire.connect(plan.database), plan.guarantees)
     ports = Ports(clock=SystemClock(), entropy=entropy, store=store, log=None, wire=wire, engines=())
     config = NodeConfig(

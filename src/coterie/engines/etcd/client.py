@@ -22,7 +22,7 @@ from ...ports.background import Background
 from ...ports.entropy import Entropy
 from ..common.urls import with_latest_login
 from .config import EtcdConfig
-from .messages import credentials, first_text, range_request
+from .messages import RANGE, credentials, first_text, range_request
 from .refusals import FailedCall, failed_call
 from .watchdog import Watchdog
 
@@ -31,7 +31,6 @@ __all__ = ["Client"]
 _BACK_OFF_S = (0.02, 0.5)
 _CLOSE_S = 2.0
 _AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
-_RANGE = "/etcdserverpb.KV/Range"
 _TERM_TIMEOUT_S = 0.5
 _LEADER = grpc.aio.Metadata(("hasleader", "true"))
 """Goes with each call: a member that knows no leader refuses it."""
@@ -187,7 +186,7 @@ class Client:
         request = range_request(f"{self.config.prefix}/k/".encode(), keys_only=True, stale=True)
         try:
             metadata = await self.metadata(member)
-            response: bytes = await self._method(member, _RANGE)(
+            response: bytes = await self._method(member, RANGE)(
                 request, timeout=_TERM_TIMEOUT_S, metadata=metadata
             )
         except (grpc.aio.AioRpcError, grpc.aio.UsageError):

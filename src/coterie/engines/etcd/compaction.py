@@ -12,7 +12,7 @@ from collections import deque
 
 from ...errors import CoterieError
 from .client import Client
-from .messages import compact_request, range_request, read_range
+from .messages import RANGE, compact_request, range_request, read_range
 from .refusals import Compacted
 
 __all__ = ["Compactor"]
@@ -50,7 +50,7 @@ class Compactor:
 
     async def _revision(self) -> int:
         request = range_request(f"{self._client.config.prefix}/k/".encode(), keys_only=True)
-        return read_range(await self._client.call("/etcdserverpb.KV/Range", request)).revision
+        return read_range(await self._client.call(RANGE, request)).revision
 
     async def _compact(self, revision: int) -> None:
         await self._client.call("/etcdserverpb.KV/Compact", compact_request(revision))

@@ -18,14 +18,13 @@ from .client import Client
 from .compaction import Compactor
 from .config import EtcdConfig
 from .guarantees import guarantees
-from .messages import first_text, members_of, range_request
+from .messages import RANGE, first_text, members_of, range_request
 from .store import EtcdStore
 
 __all__ = ["EtcdEngine", "open_engine"]
 
 _STATUS = "/etcdserverpb.Maintenance/Status"
 _MEMBERS = "/etcdserverpb.Cluster/MemberList"
-_RANGE = "/etcdserverpb.KV/Range"
 
 
 class EtcdEngine:
@@ -47,7 +46,7 @@ class EtcdEngine:
         try:
             # A read needs a leader and the login: if it succeeds, other calls will.
             request = range_request(f"{config.prefix}/k/".encode(), keys_only=True)
-            await client.call(_RANGE, request, once=True)
+            await client.call(RANGE, request, once=True)
             version = first_text(await _ask(client, _STATUS), 2)
             members = members_of(await _ask(client, _MEMBERS))
         except BaseException:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from .proto import distant_part, fields, number, part, signed
 
 __all__ = [
+    "RANGE",
     "KeyValue",
     "Range",
     "Txn",
@@ -33,6 +34,9 @@ __all__ = [
     "txn_request",
     "watch_request",
 ]
+
+RANGE = "/etcdserverpb.KV/Range"
+"""The method that reads keys."""
 
 _EQUAL, _LESS = 0, 2
 _VERSION, _CREATE, _MOD = 0, 1, 2

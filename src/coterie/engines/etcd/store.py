@@ -8,8 +8,6 @@ from contextlib import suppress
 
 from ...errors import Conflict, LeaseLost, Outcome, Unavailable
 from ...ports.store import (
-    Batch,
-    Change,
     Commit,
     Entry,
     Page,
@@ -26,7 +24,9 @@ from ..common.batching import Batcher
 from ..common.commits import is_lease, lease_lost, validate_numbers
 from .client import Client
 from .fences import Fences
+from .keys import Keys
 from .messages import (
+    RANGE,
     KeyValue,
     Txn,
     compare_mod,
@@ -46,12 +46,10 @@ from .watch import EtcdWatch
 
 __all__ = ["EtcdStore"]
 
-_RANGE = "/etcdserverpb.KV/Range"
 _TXN = "/etcdserverpb.KV/Txn"
 _GRANT = "/etcdserverpb.Lease/LeaseGrant"
 _REVOKE = "/etcdserverpb.Lease/LeaseRevoke"
 _KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
-_PAGE = 1000
 _MAX_TRIES = 64
 _MAX_OPS = 128
 
@@ -63,7 +61,7 @@ class EtcdStore:
         self.client: Client = client
         self.watches: set[EtcdWatch] = set()
         self._guarantees = guarantees
-        self._keys = f"{client.config.prefix}/k/".encode()
+        self._keys = Keys(client.config.prefix)
         self._fences = Fences(f"{client.config.prefix}/f/".encode())
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, client.config, max_batch=_MAX_OPS, merge_equal=True
@@ -85,9 +83,9 @@ class EtcdStore:
 
     async def _get_all(self, keys: list[str], _deadline: float) -> list[Entry | None]:
         """Read several keys in one transaction."""
-        requests = [range_request(self._key(key)) for key in keys]
+        requests = [range_request(self._keys.encode(key)) for key in keys]
         if len(requests) == 1:
-            ranges = [read_range(await self.client.call(_RANGE, requests[0]))]
+            ranges = [read_range(await self.client.call(RANGE, requests[0]))]
         else:
             request = txn_request((), [range_op(request) for request in requests])
             ranges = read_txn(await self.client.call(_TXN, request)).ranges
@@ -96,12 +94,13 @@ class EtcdStore:
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
         validate_scan(prefix, after, limit)
         self.check()
-        start, end = self.range_of(prefix)
+        start, end = self._keys.range_of(prefix)
         if after:
-            start = max(start, self._keys + after.encode() + b"\0")
+            start = max(start, self._keys.encode(after) + b"\0")
         if start >= end:
-            start, end = self._keys, self._keys + b"\0"  # An empty range, for the revision.
-        found = read_range(await self.client.call(_RANGE, range_request(start, end, limit=limit)))
+            start = self._keys.encode("")
+            end = start + b"\0"  # An empty range, for the revision.
+        found = read_range(await self.client.call(RANGE, range_request(start, end, limit=limit)))
         entries = tuple(self._entry(kv) for kv in found.kvs)
         return Page(entries, found.revision, more=found.more)
 
@@ -109,12 +108,14 @@ class EtcdStore:
         validate_commit(commit, self._guarantees)
         validate_numbers(commit)
         self.check()
-        compares = [compare_mod(self._key(check.key), check.version) for check in commit.checks]
+        compares = [compare_mod(self._keys.encode(check.key), check.version) for check in commit.checks]
         compares += [self._compare_range(read) for read in commit.ranges]
-        writes = [put_op(self._key(put.key), put.value, put.lease) for put in commit.puts]
-        writes += [delete_op(self._key(key)) for key in commit.deletes]
+        writes = [put_op(self._keys.encode(put.key), put.value, put.lease) for put in commit.puts]
+        writes += [delete_op(self._keys.encode(key)) for key in commit.deletes]
         # If a comparison fails, the transaction reads what was compared.
-        reads = [range_op(range_request(self._key(check.key), keys_only=True)) for check in commit.checks]
+        reads = [
+            range_op(range_request(self._keys.encode(check.key), keys_only=True)) for check in commit.checks
+        ]
         reads += [range_op(range_request(self._fences.key(fence.name))) for fence in commit.fences]
         before: list[bytes] | None = None
         for _ in range(_MAX_TRIES):
@@ -133,8 +134,8 @@ class EtcdStore:
         )
 
     def _compare_range(self, read: Range) -> bytes:
-        start, end = self.range_of(read.prefix)
-        return compare_older(start, self._key(read.last) + b"\0" if read.last else end, read.revision)
+        start, end = self._keys.range_of(read.prefix)
+        return compare_older(start, self._keys.encode(read.last) + b"\0" if read.last else end, read.revision)
 
     def _check_refusal(self, commit: Commit, answer: Txn) -> None:
         """Raise `Conflict` or `Fenced` unless the commit failed only because a fence has changed."""
@@ -169,7 +170,7 @@ class EtcdStore:
 
     def watch(self, prefix: str) -> EtcdWatch:
         validate_prefix(prefix)
-        return EtcdWatch(self, prefix)
+        return EtcdWatch(self.client, self._keys, prefix, running=self.watches, check=self.check)
 
     async def close(self) -> None:
         self._closed = True
@@ -177,37 +178,10 @@ class EtcdStore:
             watch.interrupt()
         self.watches.clear()
 
-    # For the watches.
-
-    async def snapshot(self, prefix: str) -> Batch:
-        """Return all entries under `prefix`, in pages of one revision."""
-        start, end = self.range_of(prefix)
-        revision, changes = 0, []
-        while True:
-            request = range_request(start, end, limit=_PAGE, revision=revision)
-            found = read_range(await self.client.call(_RANGE, request))
-            revision = revision or found.revision
-            changes += [Change(self.key_of(kv.key), kv.value, kv.mod_revision) for kv in found.kvs]
-            if not found.more:
-                return Batch(revision, tuple(changes), snapshot=True)
-            start = found.kvs[-1].key + b"\0"
-
-    def range_of(self, prefix: str) -> tuple[bytes, bytes]:
-        """Return the first key that may start with `prefix`, and the first one after those that do."""
-        start = self._keys + prefix.encode()
-        return start, start[:-1] + bytes((start[-1] + 1,))  # UTF-8 has no byte 0xff.
-
-    def key_of(self, key: bytes) -> str:
-        """Return the store's name of a key of etcd."""
-        return key[len(self._keys) :].decode()
-
     def check(self) -> None:
         """Raise `Unavailable` if the store is closed."""
         if self._closed:
             raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
 
-    def _key(self, key: str) -> bytes:
-        return self._keys + key.encode()
-
     def _entry(self, kv: KeyValue) -> Entry:
-        return Entry(self.key_of(kv.key), kv.value, kv.mod_revision, kv.lease)
+        return Entry(self._keys.decode(kv.key), kv.value, kv.mod_revision, kv.lease)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 import grpc
 import grpc.aio
@@ -13,25 +13,33 @@ import grpc.aio
 from ...errors import CoterieError, Unavailable
 from ...ports.background import cancel_and_wait
 from ...ports.store import Batch, Change, Watch
-from .messages import KeyValue, Watched, read_watch, watch_request
+from .client import Client
+from .keys import Keys
+from .messages import RANGE, KeyValue, Watched, range_request, read_range, read_watch, watch_request
 from .refusals import Compacted, failed_call
-
-if TYPE_CHECKING:
-    from .store import EtcdStore
 
 __all__ = ["EtcdWatch"]
 
 _WATCH = "/etcdserverpb.Watch/Watch"
+_PAGE = 1000
 _MAX_READY = 256
 """How many batches wait for a slow reader; the server keeps the next ones until there is room."""
 _RETRY_S = 0.1
 
 
 class EtcdWatch(Watch):
-    """One follower of a prefix; see `ports.store.Watch`."""
+    """One follower of a prefix; see `ports.store.Watch`.
 
-    def __init__(self, store: EtcdStore, prefix: str) -> None:
-        self._store = store
+    It is in `running` while it reads from the server. `check` raises once the store is closed.
+    """
+
+    def __init__(
+        self, client: Client, keys: Keys, prefix: str, *, running: set[EtcdWatch], check: Callable[[], None]
+    ) -> None:
+        self._client = client
+        self._keys = keys
+        self._running = running
+        self._check = check
         self._prefix = prefix
         self._revision: int | None = None
         """The last revision that was put on `_ready`; None before the snapshot."""
@@ -50,7 +58,7 @@ class EtcdWatch(Watch):
 
     async def __anext__(self) -> Batch:
         while not self._closed:
-            self._store.check()
+            self._check()
             if self._ready:
                 self._room.set()
                 return self._ready.popleft()
@@ -58,8 +66,8 @@ class EtcdWatch(Watch):
                 error, self._error, self._task = self._error, None, None
                 raise error
             if self._task is None:
-                self._store.watches.add(self)
-                self._task = self._store.client.background.run("a watch of etcd", self._run)
+                self._running.add(self)
+                self._task = self._client.background.run("a watch of etcd", self._run)
             self._changed.clear()
             await self._changed.wait()
         raise StopAsyncIteration
@@ -68,7 +76,7 @@ class EtcdWatch(Watch):
         while True:
             try:
                 if self._revision is None:
-                    await self._put(await self._store.snapshot(self._prefix))
+                    await self._put(await self._snapshot())
                 await self._follow()
                 continue
             except Compacted:
@@ -84,15 +92,28 @@ class EtcdWatch(Watch):
                 return
             await asyncio.sleep(_RETRY_S)
 
+    async def _snapshot(self) -> Batch:
+        """Return all entries under the prefix, in pages of one revision."""
+        start, end = self._keys.range_of(self._prefix)
+        revision, changes = 0, []
+        while True:
+            request = range_request(start, end, limit=_PAGE, revision=revision)
+            found = read_range(await self._client.call(RANGE, request))
+            revision = revision or found.revision
+            changes += [Change(self._keys.decode(kv.key), kv.value, kv.mod_revision) for kv in found.kvs]
+            if not found.more:
+                return Batch(revision, tuple(changes), snapshot=True)
+            start = found.kvs[-1].key + b"\0"
+
     def _begin_again(self) -> None:
         """Let the next batch be a snapshot."""
         self._revision = None
 
     async def _follow(self) -> None:
         """Put commits after `_revision` on `_ready` until the stream ends."""
-        client = self._store.client
+        client = self._client
         member = client.member
-        start, end = self._store.range_of(self._prefix)
+        start, end = self._keys.range_of(self._prefix)
         try:
             metadata = await client.metadata(member)
             stream = client.open_stream(member, _WATCH, metadata)
@@ -128,7 +149,7 @@ class EtcdWatch(Watch):
         ]
 
     def _change(self, deleted: bool, kv: KeyValue) -> Change:
-        return Change(self._store.key_of(kv.key), None if deleted else kv.value, kv.mod_revision)
+        return Change(self._keys.decode(kv.key), None if deleted else kv.value, kv.mod_revision)
 
     async def _put(self, batch: Batch) -> None:
         while len(self._ready) >= _MAX_READY:
@@ -140,7 +161,7 @@ class EtcdWatch(Watch):
 
     async def aclose(self) -> None:
         self._closed = True
-        self._store.watches.discard(self)
+        self._running.discard(self)
         self._ready.clear()
         self.interrupt()
         if self._task is not None:

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING
 
 from ...errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 from ...ports.wire import Failure
-
-if TYPE_CHECKING:
-    from .wire import MemoryListener
 
 __all__ = ["STREAM_WINDOW", "MemoryCall"]
 
@@ -21,10 +17,11 @@ STREAM_WINDOW = 16
 class MemoryCall:
     """One call; a request is a stream of one item. Items wait in a bounded buffer."""
 
-    __slots__ = ("_changed", "_ended", "_error", "_items", "_room", "listener", "started", "task")
+    __slots__ = ("_changed", "_ended", "_error", "_items", "_room", "callee", "started", "task")
 
-    def __init__(self, listener: MemoryListener) -> None:
-        self.listener: MemoryListener = listener
+    def __init__(self, callee: str) -> None:
+        self.callee: str = callee
+        """The node that answers."""
         self.task: asyncio.Task[None] | None = None
         self.started: bool = False
         """Whether the handler has started. Until then, losing the call certainly has no effect."""

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from ...errors import InvalidConfiguration, Outcome, Unavailable
-from .wire import MemoryListener, MemoryWire
+from ...errors import InvalidConfiguration
+from .wire import MemoryWire, Switchboard
 
 __all__ = ["MemoryNetwork"]
 
 
-class MemoryNetwork:
+class MemoryNetwork(Switchboard):
     """Carries the calls between the nodes of one process, each with a wire of its own.
 
     Addresses are `memory:name`. `cut` and `heal` break and restore the link between two nodes, `kill`
@@ -16,14 +16,12 @@ class MemoryNetwork:
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self._wires: dict[str, MemoryWire] = {}
-        self._listeners: dict[str, MemoryListener] = {}
-        self._cuts: set[frozenset[str]] = set()
-        self._last_free = 0
 
     def wire(self, node: str) -> MemoryWire:
         """Return a new wire for the node. Raises `InvalidConfiguration` if it has an open one."""
-        if node in self._wires:
+        if node in self._wires and not self._wires[node].closed:
             raise InvalidConfiguration(f"the network has an open wire called {node!r} already")
         wire = self._wires[node] = MemoryWire(self, node)
         return wire
@@ -44,45 +42,3 @@ class MemoryNetwork:
         wire = self._wires.get(node)
         if wire is not None:
             wire.abort(f"the node {node} was killed")
-
-    # For the wires
-
-    def bind(self, address: str, listener: MemoryListener) -> str:
-        """Reach `listener` at `address`, and return the address; for `memory:0` it is a free one."""
-        scheme, colon, name = address.partition(":")
-        if scheme != "memory" or not colon:
-            raise InvalidConfiguration(
-                f"{address!r} is no address of the memory wire", hint="write memory:name, or memory:0 for any"
-            )
-        if name in {"", "0"}:
-            address = self._free_address()
-        if address in self._listeners:
-            raise InvalidConfiguration(f"{address!r} is in use", hint="memory:0 takes any free address")
-        self._listeners[address] = listener
-        return address
-
-    def _free_address(self) -> str:
-        while True:
-            self._last_free += 1
-            address = f"memory:{self._last_free}"
-            if address not in self._listeners:
-                return address
-
-    def release(self, address: str) -> None:
-        """Free the address."""
-        self._listeners.pop(address, None)
-
-    def forget(self, node: str) -> None:
-        """Free the name of a closed wire."""
-        self._wires.pop(node, None)
-
-    def reach(self, node: str, address: str) -> MemoryListener:
-        """Return the listener at `address`. Raises `Unavailable` if `node` cannot reach it."""
-        listener = self._listeners.get(address)
-        if listener is None:
-            raise Unavailable(f"nobody listens at {address}", outcome=Outcome.NOT_APPLIED)
-        if frozenset((node, listener.node)) in self._cuts:
-            raise Unavailable(
-                f"the link between {node} and {listener.node} is cut", outcome=Outcome.NOT_APPLIED
-            )
-        return listener

@@ -4,17 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...ports.store import Batch, Watch
 
-if TYPE_CHECKING:
-    from .store import MemoryStore
-
-__all__ = ["MAX_BUFFERED_CHANGES", "MemoryWatch"]
+__all__ = ["MAX_BUFFERED_CHANGES", "MemoryWatch", "Watchable"]
 
 MAX_BUFFERED_CHANGES = 1024
 """How many changes a watch buffers for a slow reader. If there are more it starts over with a snapshot."""
+
+
+class Watchable(Protocol):
+    """The source of a watch's snapshots and commits."""
+
+    def refresh(self) -> None:
+        """Bring the entries up to date. Raises `Unavailable` if there will be no more commits."""
+
+    def snapshot(self, prefix: str) -> Batch:
+        """Return all entries under `prefix`."""
+        ...
+
+    def follow(self, watch: MemoryWatch) -> None:
+        """Offer every later commit to `watch`."""
+
+    def unfollow(self, watch: MemoryWatch) -> None:
+        """Offer no more commits to `watch`."""
 
 
 class MemoryWatch(Watch):
@@ -22,7 +36,7 @@ class MemoryWatch(Watch):
 
     __slots__ = ("_buffer", "_buffered", "_changed", "_closed", "_needs_snapshot", "_store", "prefix")
 
-    def __init__(self, store: MemoryStore, prefix: str) -> None:
+    def __init__(self, store: Watchable, prefix: str) -> None:
         self.prefix: str = prefix
         self._store = store
         self._buffer: deque[Batch] = deque()

@@ -7,19 +7,15 @@ import contextvars
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING
 
-from ...errors import DeadlineExceeded, Outcome, TooLarge, Unavailable
+from ...errors import DeadlineExceeded, InvalidConfiguration, Outcome, TooLarge, Unavailable
 from ...ports.context import Metadata
 from ...ports.wire import Failure, Handlers, WireGuarantees
 from ..common.calls import ReceivedRequest
 from .calls import MemoryCall
 from .guarantees import WIRE
 
-if TYPE_CHECKING:
-    from .network import MemoryNetwork
-
-__all__ = ["MemoryChannel", "MemoryListener", "MemoryWire"]
+__all__ = ["MemoryChannel", "MemoryListener", "MemoryWire", "Switchboard"]
 
 _log = logging.getLogger("coterie.wire.memory")
 
@@ -160,7 +156,7 @@ class MemoryChannel:
     def lose_calls(self, node: str | None, why: str) -> None:
         """End the calls to `node`, or all if it is None, because the connection is lost."""
         for call in tuple(self._calls):
-            if node is None or call.listener.node == node:
+            if node is None or call.callee == node:
                 call.lose(why)
 
     async def _call(
@@ -190,7 +186,7 @@ class MemoryChannel:
         if request.deadline is not None and asyncio.get_running_loop().time() >= request.deadline:
             raise DeadlineExceeded("the call's time was over before it was sent", outcome=Outcome.NOT_APPLIED)
         listener = self._wire.reach(self._address)
-        call = MemoryCall(listener)
+        call = MemoryCall(listener.node)
         listener.answer(call, request, stream=stream)
         self._calls[call] = None
         return call
@@ -203,15 +199,60 @@ class MemoryChannel:
         listener.deliver(body, self._wire.address)
 
 
+class Switchboard:
+    """Knows who listens at which address, and which links between nodes are cut."""
+
+    def __init__(self) -> None:
+        self._listeners: dict[str, MemoryListener] = {}
+        self._cuts: set[frozenset[str]] = set()
+        self._last_free = 0
+
+    def bind(self, address: str, listener: MemoryListener) -> str:
+        """Reach `listener` at `address`, and return the address; for `memory:0` it is a free one."""
+        scheme, colon, name = address.partition(":")
+        if scheme != "memory" or not colon:
+            raise InvalidConfiguration(
+                f"{address!r} is no address of the memory wire", hint="write memory:name, or memory:0 for any"
+            )
+        if name in {"", "0"}:
+            address = self._free_address()
+        if address in self._listeners:
+            raise InvalidConfiguration(f"{address!r} is in use", hint="memory:0 takes any free address")
+        self._listeners[address] = listener
+        return address
+
+    def _free_address(self) -> str:
+        while True:
+            self._last_free += 1
+            address = f"memory:{self._last_free}"
+            if address not in self._listeners:
+                return address
+
+    def release(self, address: str) -> None:
+        """Free the address."""
+        self._listeners.pop(address, None)
+
+    def reach(self, node: str, address: str) -> MemoryListener:
+        """Return the listener at `address`. Raises `Unavailable` if `node` cannot reach it."""
+        listener = self._listeners.get(address)
+        if listener is None:
+            raise Unavailable(f"nobody listens at {address}", outcome=Outcome.NOT_APPLIED)
+        if frozenset((node, listener.node)) in self._cuts:
+            raise Unavailable(
+                f"the link between {node} and {listener.node} is cut", outcome=Outcome.NOT_APPLIED
+            )
+        return listener
+
+
 class MemoryWire:
     """`Wire` of one node. Made by `MemoryNetwork.wire`."""
 
-    def __init__(self, network: MemoryNetwork, node: str) -> None:
+    def __init__(self, network: Switchboard, node: str) -> None:
         self.node = node
         self._network = network
         self._listeners: dict[str, MemoryListener] = {}  # by address
         self._channels: dict[MemoryChannel, None] = {}
-        self._closed = False
+        self.closed: bool = False
 
     @property
     def guarantees(self) -> WireGuarantees:
@@ -223,13 +264,13 @@ class MemoryWire:
         return next(iter(self._listeners), f"memory:{self.node}")
 
     async def listen(self, address: str, handlers: Handlers) -> MemoryListener:
-        if self._closed:
+        if self.closed:
             raise Unavailable("the wire is closed", outcome=Outcome.NOT_APPLIED)
         return MemoryListener(self, address, handlers)
 
     def connect(self, address: str) -> MemoryChannel:
         channel = MemoryChannel(self, address)
-        if self._closed:
+        if self.closed:
             channel.abort("the wire is closed")
         else:
             self._channels[channel] = None
@@ -243,8 +284,7 @@ class MemoryWire:
 
     def abort(self, why: str) -> None:
         """End all calls from and to this node at once."""
-        self._closed = True
-        self._network.forget(self.node)
+        self.closed = True
         for channel in tuple(self._channels):
             channel.abort(why)
         for listener in tuple(self._listeners.values()):

@@ -6,7 +6,6 @@ import asyncio
 import json
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
@@ -15,10 +14,8 @@ from nats.errors import Error as NatsError
 from ...errors import InvalidConfiguration, Outcome, Unavailable
 from ...ports.background import wait_at_most
 from ...ports.queue import Message
+from .external_subject import NatsSubject
 from .jetstream import ApiError
-
-if TYPE_CHECKING:
-    from .external import NatsSubject
 
 __all__ = ["DurableConsumer"]
 

@@ -26,44 +26,32 @@ class NatsEngine:
     """`Engine` on a NATS server or cluster with JetStream."""
 
     name = "nats"
-    store: NatsStore
-    log: NatsLog
 
-    def __init__(self, config: NatsConfig, entropy: Entropy) -> None:
-        self.config: NatsConfig = config
-        self.entropy: Entropy = entropy
-        self.jetstream: JetStream = JetStream(config, entropy)
-        self.closed: bool = False
-        self.replicas: int = config.replicas
+    def __init__(self, jetstream: JetStream, entropy: Entropy, *, synced: bool) -> None:
+        self.jetstream: JetStream = jetstream
+        replicas = jetstream.config.replicas or (3 if jetstream.clustered else 1)
+        store, log = guarantees(replicas=replicas, synced=synced)
+        self.store: NatsStore = NatsStore(jetstream, store, replicas=replicas, entropy=entropy)
+        self.log: NatsLog = NatsLog(jetstream, self.store, log, replicas=replicas, entropy=entropy)
+        self._closed = False
 
     @classmethod
     async def open(cls, config: NatsConfig, entropy: Entropy) -> NatsEngine:
         """Connect, check the settings, and make the store's stream. Raises as `open_engine` does."""
-        engine = cls(config, entropy)
-        await engine.jetstream.open()
+        jetstream = JetStream(config, entropy)
+        await jetstream.open()
         try:
-            await engine._open()
+            _check_version(jetstream)
+            await jetstream.check_jetstream()
+            engine = cls(jetstream, entropy, synced=await _synced(config))
+            try:
+                await engine.store.open()
+            except ApiError as error:
+                raise jetstream.refusal(error) from error
         except BaseException:
-            engine.closed = True
-            await engine.jetstream.close()
+            await jetstream.close()
             raise
         return engine
-
-    async def _open(self) -> None:
-        if self.jetstream.version < _OLDEST:
-            raise InvalidConfiguration(
-                f"{self.jetstream.server_name} runs NATS {'.'.join(map(str, self.jetstream.version))}",
-                hint=f"upgrade the servers to {'.'.join(map(str, _OLDEST))} or newer",
-            )
-        await self.jetstream.check_jetstream()
-        self.replicas = self.config.replicas or (3 if self.jetstream.clustered else 1)
-        store, log = guarantees(replicas=self.replicas, synced=await _synced(self.config))
-        self.store = NatsStore(self, store)
-        self.log = NatsLog(self, log)
-        try:
-            await self.store.open()
-        except ApiError as error:
-            raise self.jetstream.refusal(error) from error
 
     def statistics(self) -> dict[str, int | float | str]:
         return {
@@ -72,12 +60,20 @@ class NatsEngine:
         }
 
     async def close(self) -> None:
-        if self.closed:
+        if self._closed:
             return
-        self.closed = True
+        self._closed = True
         await self.store.close()
         await self.log.close()
         await self.jetstream.close()
+
+
+def _check_version(jetstream: JetStream) -> None:
+    if jetstream.version < _OLDEST:
+        raise InvalidConfiguration(
+            f"{jetstream.server_name} runs NATS {'.'.join(map(str, jetstream.version))}",
+            hint=f"upgrade the servers to {'.'.join(map(str, _OLDEST))} or newer",
+        )
 
 
 async def _synced(config: NatsConfig) -> bool:

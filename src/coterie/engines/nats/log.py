@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from ...errors import Conflict, NotFound, Outcome, Unavailable
+from ...ports.entropy import Entropy
 from ...ports.log import (
     Bounds,
     LogGuarantees,
@@ -27,12 +28,10 @@ from ...ports.log import (
 )
 from ...ports.store import ABSENT, Check, Commit, Put
 from ...ports.usage import Usage, queues_of
-from .jetstream import ApiError
+from .jetstream import ApiError, JetStream
 from .notifications import Notifications, republish
 from .partition import SPAN, PartitionStream
-
-if TYPE_CHECKING:
-    from .engine import NatsEngine
+from .store import NatsStore
 
 __all__ = ["NatsLog"]
 
@@ -54,15 +53,25 @@ class _Topic(NamedTuple):
 class NatsLog:
     """Topics, each with one stream a partition."""
 
-    def __init__(self, engine: NatsEngine, guarantees: LogGuarantees) -> None:
-        self._engine = engine
-        self._jetstream = engine.jetstream
+    def __init__(
+        self,
+        jetstream: JetStream,
+        store: NatsStore,
+        guarantees: LogGuarantees,
+        *,
+        replicas: int,
+        entropy: Entropy,
+    ) -> None:
+        self._jetstream = jetstream
+        self._store = store
+        self._replicas = replicas
+        self._entropy = entropy
         self._guarantees = guarantees
         self._closed = False
         self._topics: dict[str, _Topic] = {}
         """Topics that this client has seen. Some may have been deleted since."""
         self._streams: dict[str, PartitionStream] = {}
-        self._notifications = Notifications(engine.jetstream)
+        self._notifications = Notifications(jetstream)
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
@@ -81,7 +90,7 @@ class NatsLog:
                     raise Conflict(f"the topic {topic!r} has {known.partitions} partitions, not {partitions}")
                 return
             # The streams come first, so that a client can append as soon as it sees the topic.
-            uid = self._engine.entropy.identifier()
+            uid = self._entropy.identifier()
             try:
                 await asyncio.gather(*(self._create_stream(uid, number) for number in range(partitions)))
                 put = Put(_TOPICS + topic, _encode((uid, partitions)))
@@ -97,7 +106,7 @@ class NatsLog:
         found: dict[str, int] = {}
         after, more = "", True
         while more:
-            page = await self._engine.store.page(_TOPICS, after, 1000)
+            page = await self._store.page(_TOPICS, after, 1000)
             for entry in page.entries:
                 found[entry.key.removeprefix(_TOPICS)] = _decode_topic(entry.value)[1]
                 after = entry.key
@@ -213,11 +222,11 @@ class NatsLog:
     # Topics and their streams
 
     def _check(self) -> None:
-        if self._closed or self._engine.closed:
+        if self._closed:
             raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
 
     async def _commit(self, commit: Commit) -> int:
-        return await self._engine.store.apply(commit)
+        return await self._store.apply(commit)
 
     async def _find(self, topic: str, *, fresh: bool = False) -> _Topic | None:
         """Return a topic, or None if there is none. A topic that this client has seen may be deleted since,
@@ -227,7 +236,7 @@ class NatsLog:
         validate_partition(topic, 0)
         if fresh or topic not in self._topics:
             self._topics.pop(topic, None)
-            entry = await self._engine.store.entry(_TOPICS + topic)
+            entry = await self._store.entry(_TOPICS + topic)
             if entry is not None:
                 self._topics[topic] = _Topic(*_decode_topic(entry.value), entry.version)
         return self._topics.get(topic)
@@ -248,25 +257,23 @@ class NatsLog:
             stream = self._streams[name] = PartitionStream(
                 self._jetstream,
                 name,
-                replicas=self._engine.replicas,
-                entropy=self._engine.entropy,
+                replicas=self._replicas,
+                entropy=self._entropy,
                 check_topic=check_topic,
             )
         return stream
 
     async def _trimmed(self, stream: str) -> tuple[int, int]:
         """Return the offset below which all records are trimmed, and the version of its entry."""
-        entry = await self._engine.store.entry(_TRIMS + stream)
+        entry = await self._store.entry(_TRIMS + stream)
         return (0, ABSENT) if entry is None else (_decode_trim(entry.value), entry.version)
 
     def _stream_name(self, uid: str, partition: int) -> str:
-        return f"{self._engine.config.prefix}-log-{uid}-{partition}"
+        return f"{self._jetstream.config.prefix}-log-{uid}-{partition}"
 
     async def _create_stream(self, uid: str, partition: int) -> None:
         name = self._stream_name(uid, partition)
-        await self._jetstream.ensure_stream(
-            name, [f"{name}.records"], self._engine.replicas, **republish(name)
-        )
+        await self._jetstream.ensure_stream(name, [f"{name}.records"], self._replicas, **republish(name))
 
     async def _delete_streams(self, uid: str, partitions: int) -> None:
         names = [self._stream_name(uid, partition) for partition in range(partitions)]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from ...errors import CoterieError, InvalidArgument, Outcome, Unavailable
+from ...ports.entropy import Entropy
 from ...ports.store import (
     Batch,
     Change,
@@ -26,14 +26,12 @@ from ..common.batching import Batcher
 from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import FeedWatch
 from .follower import Follower
+from .jetstream import JetStream
 from .keyspace import Keyspace, View
 from .leases import Leases
 from .plan import Plan, subjects_read
 from .records import Record, decode
 from .subjects import RESERVED, filter_of, key_of, subject_of
-
-if TYPE_CHECKING:
-    from .engine import NatsEngine
 
 __all__ = ["NatsStore"]
 
@@ -52,31 +50,36 @@ _BEYOND_S = 2**50
 class NatsStore:
     """A client of the store. It holds nothing but what it has read last, to save reads before commits."""
 
-    def __init__(self, engine: NatsEngine, guarantees: StoreGuarantees) -> None:
-        self._engine = engine
+    def __init__(
+        self, jetstream: JetStream, guarantees: StoreGuarantees, *, replicas: int, entropy: Entropy
+    ) -> None:
+        self._jetstream = jetstream
+        self._entropy = entropy
         self._guarantees = guarantees
         self._closed = False
-        jetstream, name = engine.jetstream, f"{engine.config.prefix}-store"
-        self.keyspace: Keyspace = Keyspace(jetstream, name, replicas=engine.replicas, entropy=engine.entropy)
+        config = jetstream.config
+        self.keyspace: Keyspace = Keyspace(
+            jetstream, f"{config.prefix}-store", replicas=replicas, entropy=entropy
+        )
         self._known: dict[str, Record] = {}
         self._connection = 0
         """During which connection the client has learned what it knows."""
         self._gets: Batcher[str, Record] = Batcher(
-            self._read, engine.config, max_batch=64, max_under_way=_MAX_READS, merge_equal=True
+            self._read, config, max_batch=64, max_under_way=_MAX_READS, merge_equal=True
         )
-        self._max_alone = 16 if engine.replicas == 1 else 2
+        self._max_alone = 16 if replicas == 1 else 2
         """How many commits of one key are sent by themselves at a time. More are quicker in a batch."""
         self._alone: Batcher[Commit, int] = Batcher(
-            self._apply, engine.config, max_batch=1, max_under_way=self._max_alone
+            self._apply, config, max_batch=1, max_under_way=self._max_alone
         )
-        self._together: Batcher[Commit, int] = Batcher(self._apply, engine.config, max_batch=512)
+        self._together: Batcher[Commit, int] = Batcher(self._apply, config, max_batch=512)
         self._followers: WeakValueDictionary[str, Follower] = WeakValueDictionary()
         self._leases: Leases
 
     async def open(self) -> None:
         """Make the stream if need be."""
         await self.keyspace.open()
-        self._leases = Leases(self.keyspace, self._engine.entropy, self._engine.config.operation_timeout_s)
+        self._leases = Leases(self.keyspace, self._entropy, self._jetstream.config.operation_timeout_s)
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
@@ -201,8 +204,8 @@ class NatsStore:
 
     def _remember(self, records: Iterable[tuple[str, Record]]) -> None:
         """Remember records, without the values of programs. A server may come back with an older state."""
-        if self._connection != self._engine.jetstream.connections:
-            self._connection = self._engine.jetstream.connections
+        if self._connection != self._jetstream.connections:
+            self._connection = self._jetstream.connections
             self._known.clear()
         for subject, record in records:
             self._known.pop(subject, None)
@@ -243,13 +246,13 @@ class NatsStore:
         filter_, _ = filter_of(prefix)
         follower = self._followers.get(filter_)
         if follower is None:
-            follower = Follower(self._engine.jetstream, self.keyspace, self, prefix)
+            follower = Follower(self._jetstream, self.keyspace, self, prefix)
             self._followers[filter_] = follower
         return FeedWatch(follower.feed, prefix)
 
     def check(self) -> None:
         """Raise `Unavailable` if the store is closed."""
-        if self._closed or self._engine.closed:
+        if self._closed:
             raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
 
     async def snapshot(self, prefix: str) -> tuple[int, Batch]:

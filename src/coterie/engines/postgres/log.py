@@ -10,11 +10,12 @@ import asyncio
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ...errors import Conflict, CorruptData, Outcome, TooLarge, Unavailable
+from ...ports.entropy import Entropy
 from ...ports.log import (
     Bounds,
     LogGuarantees,
@@ -30,12 +31,11 @@ from ...ports.log import (
 )
 from ...ports.usage import Usage
 from ..common.batching import Batcher
-from .lane import Answer
+from .lane import Answer, Lane
+from .poller import Poller
+from .pool import QUERY_CONNECTIONS, Pool
 
-if TYPE_CHECKING:
-    from .engine import PostgresEngine
-
-__all__ = ["QUERY_CONNECTIONS", "Append", "PostgresLog", "pack_appends", "pack_here", "unpack_appends"]
+__all__ = ["Append", "PostgresLog", "pack_appends", "pack_here", "unpack_appends"]
 
 # A page is one row with its records as one msgpack array, which begins with 0xdd. It takes client and server
 # half the time of a row for each record. The aggregates keep the order of the subquery.
@@ -62,10 +62,13 @@ _BOUNDS = """
 SELECT t.id, t.partitions, b.first, b.next FROM @.topics t
 LEFT JOIN @.bounds b ON b.topic = t.id AND b.partition = $2 WHERE t.name = $1
 """
+_APPEND_HERE = "SELECT * FROM @.append_here($1, $2, $3, $4, $5)"
+_APPEND = (
+    "SELECT * FROM"
+    " @.append($1, $2, $3::text[], $4::int[], $5::bigint[], $6::int[], $7::bigint[], $8::bytea[])"
+)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Record]).decode
-QUERY_CONNECTIONS = 3
-"""How many connections serve queries, and so how many pages are read at a time."""
 _MAX_APPEND_BYTES = 64 * 1024 * 1024
 
 _Page = tuple[str, int, int, int]
@@ -138,15 +141,20 @@ def unpack_appends(appends: Sequence[Append], answer: Answer) -> list[int | Exce
 class PostgresLog:
     """Topics and records are rows of the engine's schema."""
 
-    def __init__(self, engine: PostgresEngine, guarantees: LogGuarantees) -> None:
-        self._engine = engine
+    def __init__(self, pool: Pool, poller: Poller, guarantees: LogGuarantees, entropy: Entropy) -> None:
+        self._pool = pool
+        self._poller = poller
         self._guarantees = guarantees
-        self._quick, self._large = (
-            statement.replace("@", engine.config.schema) for statement in (_READ_QUICKLY, _READ_LARGE)
+        self._quick, self._large, self._append, self._append_here = (
+            statement.replace("@", pool.config.schema)
+            for statement in (_READ_QUICKLY, _READ_LARGE, _APPEND, _APPEND_HERE)
+        )
+        self.appends: Lane[Append] = Lane(
+            pool.add(), pool.config, entropy, pack=self._pack_appends, unpack=unpack_appends
         )
         self._reads: Batcher[_Page, Segment] = Batcher(
             self._read,
-            engine.config,
+            pool.config,
             max_batch=1,
             max_under_way=QUERY_CONNECTIONS,
             merge_equal=True,
@@ -166,13 +174,13 @@ class PostgresLog:
     async def create(self, topic: str, partitions: int) -> None:
         validate_topic(topic, partitions, self._guarantees)
         self._check()
-        [[found]] = await self._engine.query("SELECT @.create_topic($1, $2)", topic, partitions)
+        [[found]] = await self._pool.query("SELECT @.create_topic($1, $2)", topic, partitions)
         if found != partitions:
             raise Conflict(f"the topic {topic!r} has {found} partitions, not {partitions}")
 
     async def topics(self) -> dict[str, int]:
         self._check()
-        return dict(await self._engine.query("SELECT name, partitions FROM @.topics ORDER BY name"))
+        return dict(await self._pool.query("SELECT name, partitions FROM @.topics ORDER BY name"))
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         validate_records(records, self._guarantees)
@@ -182,9 +190,14 @@ class PostgresLog:
         size = sum(map(len, encoded))
         if size > _MAX_APPEND_BYTES:
             raise TooLarge(f"{size} bytes in one append; the limit is {_MAX_APPEND_BYTES}")
-        offset = await self._engine.appends.ask(Append(topic, partition, encoded), size)
-        self._engine.poller.appended((topic, partition), offset)
+        offset = await self.appends.ask(Append(topic, partition, encoded), size)
+        self._poller.appended((topic, partition), offset)
         return offset
+
+    def _pack_appends(self, appends: Sequence[Append]) -> tuple[str, tuple[Any, ...]]:
+        if (values := pack_here(appends)) is not None:
+            return self._append_here, values
+        return self._append, pack_appends(appends)
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         validate_limit(limit)
@@ -200,7 +213,7 @@ class PostgresLog:
         quick = limit <= _QUICK_LIMIT and limit * self._record_bytes <= _MAX_PAGE_BYTES
         statement = self._quick if quick else self._large
         try:
-            rows = await self._engine.free_connection().fetch_in_turn(statement, page, deadline)
+            rows = await self._pool.least_busy().fetch_in_turn(statement, page, deadline)
         except Unavailable:
             self._record_bytes = math.inf  # The page may have been too large for the server.
             raise
@@ -220,7 +233,7 @@ class PostgresLog:
         id_, bounds = await self._bounds(topic, partition)
         if bounds.next <= max(offset, bounds.first):
             appended = asyncio.ensure_future(
-                self._engine.poller.wait_record((topic, partition), id_, clamp_offset(offset))
+                self._poller.wait_record((topic, partition), id_, clamp_offset(offset))
             )
             try:
                 await asyncio.wait({appended, self._closed}, return_when=asyncio.FIRST_COMPLETED)
@@ -236,7 +249,7 @@ class PostgresLog:
     async def trim(self, topic: str, partition: int, before: int) -> None:
         self._check()
         self._validate_place(topic, partition)
-        [[missing]] = await self._engine.query(
+        [[missing]] = await self._pool.query(
             "SELECT @.trim_topic($1, $2, $3)", topic, partition, clamp_offset(before), idempotent=False
         )
         if missing:
@@ -245,8 +258,8 @@ class PostgresLog:
     async def delete(self, topic: str) -> None:
         self._check()
         self._validate_place(topic, 0)
-        await self._engine.query("SELECT @.delete_topic($1)", topic, idempotent=False)
-        self._engine.poller.wake()
+        await self._pool.query("SELECT @.delete_topic($1)", topic, idempotent=False)
+        self._poller.wake()
 
     async def close(self) -> None:
         if not self._closed.done():
@@ -263,7 +276,7 @@ class PostgresLog:
 
     async def _bounds(self, topic: str, partition: int) -> tuple[int, Bounds]:
         self._validate_place(topic, partition)
-        rows = await self._engine.query(_BOUNDS, topic, partition)
+        rows = await self._pool.query(_BOUNDS, topic, partition)
         if not rows or rows[0]["first"] is None:
             raise no_partition(topic, partition, rows[0]["partitions"] if rows else 0)
         return rows[0]["id"], Bounds(rows[0]["first"], rows[0]["next"])

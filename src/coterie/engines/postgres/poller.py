@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from ...errors import CoterieError, NotFound
 from ...ports.background import Background
@@ -20,6 +21,8 @@ from .connection import Connection
 __all__ = ["Place", "Poller"]
 
 Place = tuple[str, int]
+OnPoll = Callable[[Sequence[int], bool], Awaitable[None]]
+"""Called at each poll with the leases that are due, and whether it is time to delete old changes."""
 
 # The leases that are due, and in how many seconds the next one ends.
 _LEASES = """
@@ -52,26 +55,14 @@ class _Reader:
 
 
 class Poller:
-    """Calls `on_poll(due, prune)` at each poll.
+    """Wakes the readers of the log, and tells the store when there is something to do."""
 
-    `due` has the leases that are due, and `prune` is whether it is time to delete old changes.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        config: PostgresConfig,
-        on_poll: Callable[[Sequence[int], bool], Awaitable[None]],
-        entropy: Entropy,
-    ) -> None:
+    def __init__(self, connection: Connection, config: PostgresConfig, entropy: Entropy) -> None:
         self._connection = connection
         self._config = config
-        self._on_poll = on_poll
         self._loop = asyncio.get_running_loop()
         self._leases = _LEASES.replace("@", config.schema)
         self._ends = _ENDS.replace("@", config.schema)
-        self.busy: Callable[[], object] = lambda: False
-        """Returns whether there are watches."""
         self._readers: dict[Place, list[_Reader]] = {}
         self._appended: dict[Place, int] = {}
         """The offset of this client's last append to each partition."""
@@ -79,9 +70,9 @@ class Poller:
         self._woken = asyncio.Event()
         self._background = Background(entropy.random)
 
-    def start(self) -> None:
-        """Begin to poll."""
-        self._background.run("the poller of PostgreSQL", self._run)
+    def start(self, on_poll: OnPoll, *, watched: Callable[[], bool]) -> None:
+        """Begin to poll. It does so more often while `watched` says that there are watches."""
+        self._background.run("the poller of PostgreSQL", partial(self._run, on_poll, watched))
 
     def appended(self, place: Place, offset: int) -> None:
         """Wake the readers of a record that this client has appended. They need no poll."""
@@ -120,11 +111,11 @@ class Poller:
         self.wake_all()
         await self._background.stop()
 
-    async def _run(self) -> None:
+    async def _run(self, on_poll: OnPoll, watched: Callable[[], bool]) -> None:
         pruned, leases_at = self._loop.time(), 0.0
         while True:
             began = self._loop.time()
-            busy = bool(self._readers or self.busy())
+            busy = bool(self._readers or watched())
             self._idle = not busy
             try:
                 deadline = began + self._config.operation_timeout_s
@@ -133,7 +124,7 @@ class Poller:
                     due, next_s = await self._look_at_leases(deadline)
                     leases_at = self._loop.time() + min(next_s, _LEASES_S if busy else _IDLE_S)
                 prune = began > pruned + PRUNE_S
-                await self._on_poll(due, prune)
+                await on_poll(due, prune)
                 if prune:
                     pruned = began
                 await self._wake_readers(deadline)

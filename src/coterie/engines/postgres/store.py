@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any
 
 from ...errors import Conflict, Outcome, Unavailable
+from ...ports.entropy import Entropy
 from ...ports.store import (
     Batch,
     Check,
@@ -26,10 +28,11 @@ from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
 from .changes import Changes
-from .operations import Busy, Operation, commit_operation, grant, renew
-
-if TYPE_CHECKING:
-    from .engine import PostgresEngine
+from .connection import Connection
+from .lane import Lane
+from .operations import Busy, Operation, commit_operation, grant, pack, pack_put, renew, unpack
+from .poller import Poller
+from .pool import Pool
 
 __all__ = ["PostgresStore"]
 
@@ -45,6 +48,21 @@ SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FRO
 FROM unnest($1::text[], $2::bigint[]) AS c (key, version) LEFT JOIN @.kv k ON k.key = c.key
 ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 """
+_APPLY = (
+    "CALL @.apply($1, $2, $3, $4,"
+    " $5::int[], $6::smallint[], $7::text[], $8::bigint[], $9::bytea[], NULL, NULL)"
+)
+_PUT = "CALL @.put($1, $2, $3, $4, $5, $6, NULL, NULL)"
+_END_LEASE = "CALL @.end_lease($1, $2)"
+# `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
+# with over 2,000 entries is marked as over, which keeps renewals out, and then shrinks by ordinary commits.
+_SURPLUS = """
+WITH surplus AS (SELECT key, version FROM @.kv WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
+  ended AS (UPDATE @.leases SET ends = least(ends, clock_timestamp())
+    WHERE id = $1 AND (NOT $2 OR ends <= clock_timestamp()) AND EXISTS (SELECT FROM surplus) RETURNING id)
+SELECT key, version, EXISTS (SELECT FROM ended) AS ended FROM surplus
+"""
+_AT_ONCE = 50
 
 
 class PostgresStore:
@@ -53,18 +71,28 @@ class PostgresStore:
     db_system: str = "postgresql"
     """OpenTelemetry's name for it."""
 
-    def __init__(self, engine: PostgresEngine, guarantees: StoreGuarantees) -> None:
-        self._engine = engine
+    def __init__(
+        self, pool: Pool, gets: Connection, poller: Poller, guarantees: StoreGuarantees, entropy: Entropy
+    ) -> None:
+        self._pool = pool
+        self._get_connection = gets
+        self._poller = poller
         self._guarantees = guarantees
-        config = engine.config
+        config = pool.config
         self._get, self._get_many = (text.replace("@", config.schema) for text in (_GET, _GET_MANY))
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, config, max_batch=config.max_batch, merge_equal=True
         )
+        self._call_apply, self._call_put = (text.replace("@", config.schema) for text in (_APPLY, _PUT))
+        self.commits: Lane[Operation] = Lane(pool.add(), config, entropy, pack=self._pack, unpack=unpack)
+        self.contended: Lane[Operation] = Lane(
+            pool.add(), config, entropy, pack=lambda each: (self._call_apply, pack(True, each)), unpack=unpack
+        )
+        """Commits that wait for locks, so that other commits need not wait behind them."""
         self._closed = False
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.feed: Feed = Feed(self, _nothing)
-        self.changes: Changes = Changes(engine.polls, config, self.feed)
+        self.changes: Changes = Changes(pool.add(), config, self.feed)
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
@@ -81,7 +109,7 @@ class PostgresStore:
 
     async def _get_all(self, keys: list[str], deadline: float) -> list[Entry | None]:
         """Read several keys by one query, on a connection that serves nothing else."""
-        connection = self._engine.gets
+        connection = self._get_connection
         if len(keys) == 1:
             rows = await connection.fetch_now(self._get, (keys[0],), deadline)
             return [Entry(keys[0], *rows[0]) if rows else None]
@@ -96,7 +124,7 @@ class PostgresStore:
             return Page((), 0, more=False)  # The server takes no NUL, and no key has one.
         # The keys beyond "a\0b" are those beyond "a".
         after = after.partition("\0")[0]
-        rows = await self._engine.query(_SCAN, prefix, end_of(prefix), after, limit + 1)
+        rows = await self._pool.query(_SCAN, prefix, end_of(prefix), after, limit + 1)
         entries = tuple(Entry(*row) for row in rows[:limit])
         return Page(entries, max((entry.version for entry in entries), default=0), more=len(rows) > limit)
 
@@ -109,20 +137,25 @@ class PostgresStore:
         size = sum(len(put.value) for put in commit.puts)
         revision = await self._apply(commit_operation(commit), size)
         if self.feed.concerns([*(put.key for put in commit.puts), *commit.deletes]):
-            self._engine.poller.wake()
+            self._poller.wake()
         return revision
 
     async def _apply(self, operation: Operation, size: int = 0) -> int:
         try:
-            return await self._engine.commits.ask(operation, size)
+            return await self.commits.ask(operation, size)
         except Busy:
-            return await self._engine.contended.ask(operation, size)
+            return await self.contended.ask(operation, size)
+
+    def _pack(self, operations: Sequence[Operation]) -> tuple[str, tuple[Any, ...]]:
+        if len(operations) == 1 and (values := pack_put(operations[0])) is not None:
+            return self._call_put, values
+        return self._call_apply, pack(False, operations)
 
     async def _check_versions(self, checks: tuple[Check, ...]) -> int:
         # A check that always holds brings the last version where there are none.
         keys = [check.key for check in checks] or [""]
         versions = [check.version for check in checks] or [0]
-        [row] = await self._engine.query(_CHECK, keys, versions)
+        [row] = await self._pool.query(_CHECK, keys, versions)
         if row["found"] != row["version"]:
             raise Conflict(f"{row['key']!r} is at version {row['found']}, not {row['version']}")
         last: int = row["last"]
@@ -132,7 +165,7 @@ class PostgresStore:
         validate_ttl(ttl_s, self._guarantees)
         self.check()
         lease = await self._apply(grant(ttl_s))
-        self._engine.poller.wake()  # It may be the next lease to end.
+        self._poller.wake()  # It may be the next lease to end.
         return lease
 
     async def renew(self, lease: int) -> None:
@@ -144,7 +177,32 @@ class PostgresStore:
     async def revoke(self, lease: int) -> None:
         self.check()
         if is_lease(lease):
-            await self._engine.end_lease(lease, due=False)
+            await self.end_lease(lease, due=False)
+
+    async def on_poll(self, due: Sequence[int], prune: bool) -> None:
+        """End the leases that are due, and show changes to the watches."""
+        for lease in due:
+            await self.end_lease(lease, due=True)
+        if self.feed.watches:
+            await self.changes.poll()
+        if prune:
+            await self.changes.prune()
+
+    async def end_lease(self, lease: int, *, due: bool) -> None:
+        """End a lease and delete its entries. With `due`, only if its time is over by then."""
+        while entries := await self._pool.query(_SURPLUS, lease, due):
+            if not entries[0]["ended"]:  # It was renewed meanwhile.
+                return
+            parts = (entries[first : first + _AT_ONCE] for first in range(0, len(entries), _AT_ONCE))
+            await asyncio.gather(*map(self._delete_unchanged, parts))
+            if due:
+                return  # The next poll continues, so that watches and other leases do not wait.
+        await self._pool.query(_END_LEASE, lease, due)
+
+    async def _delete_unchanged(self, entries: Sequence[tuple[str, int, bool]]) -> None:
+        checks = tuple(Check(key, version) for key, version, _ in entries)
+        with suppress(Conflict):
+            await self.commit(Commit((), tuple(check.key for check in checks), checks))
 
     def watch(self, prefix: str) -> FeedWatch:
         validate_prefix(prefix)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from ...ports.store import Commit
 
 __all__ = [
     "Append",
+    "Callback",
     "CreateTopic",
     "DeleteTopic",
     "DoCommit",
@@ -22,6 +24,7 @@ __all__ = [
     "Grant",
     "Operation",
     "Renew",
+    "Request",
     "Result",
     "Revoke",
     "Trim",
@@ -116,3 +119,9 @@ def resolve(future: asyncio.Future[int], result: Result) -> None:
 def overloaded(waiting: int) -> Overloaded:
     """Return the error of an operation that exceeds the limit of the queue."""
     return Overloaded(f"{waiting} operations wait to be written", hint="write less at once")
+
+
+Callback = Callable[[Any, Result], None]
+Request = tuple[Operation, Callback, Any, tuple[str, int] | None]
+"""An operation; what to call with its tag and its result; the tag; and, for an operation of a follower,
+the session and the number up to which the follower has acknowledged results."""

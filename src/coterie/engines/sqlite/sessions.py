@@ -9,14 +9,10 @@ in Ongaro's thesis on Raft, section 6.3).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from .operations import Result
-
-if TYPE_CHECKING:
-    from .writer import Request
+from .operations import Request, Result
 
 __all__ = ["SessionLog", "decode_results"]
 

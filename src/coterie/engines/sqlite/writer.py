@@ -9,7 +9,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 import msgspec
 
@@ -18,17 +17,12 @@ from ...ports.clock import Clock
 from .batch import Applied, Applier
 from .commit_delay import CommitDelay
 from .config import SqliteConfig
-from .operations import Operation, Result, failed
+from .operations import Request, failed
 from .schema import OpenFile, connect, foreign
 from .sessions import SessionLog
 from .space import Space
 
-__all__ = ["Callback", "Request", "Writer"]
-
-Callback = Callable[[Any, Result], None]
-Request = tuple[Operation, Callback, Any, tuple[str, int] | None]
-"""An operation; what to call with its tag and its result; the tag; and, for an operation of a follower,
-the session and the number up to which the follower has acknowledged results."""
+__all__ = ["Writer"]
 
 _DELAY_S = 0.001
 """How long a transaction waits for processes that were just answered; see `commit_delay`."""

@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from .binaries import Binary, Recipe, find
+from .binaries import Binary, Recipe
 from .cluster import Cluster
 from .driver import Driver, Member, Options
 from .errors import LabError
 from .install import install
 from .network import Address, NetworkKind
-from .registry import ENGINES, driver_of
+from .registry import ENGINES, driver_of, find
 from .tls import Certificates
 
 __all__ = [

@@ -13,7 +13,7 @@ from typing import ClassVar
 from urllib.parse import quote
 
 from .admin import NotYet
-from .binaries import Binary, Recipe, find
+from .binaries import Binary, Recipe, locate
 from .errors import LabError
 from .network import Address, Network
 from .process import KeeperHandle
@@ -102,7 +102,7 @@ class Driver(abc.ABC):
         if site.options.token is not None and not self.takes_token:
             raise LabError(f"{self.name} knows no tokens: give user and password")
         self.site = site
-        self.binary: Binary = find(self.name, tls=site.options.tls)
+        self.binary: Binary = locate(self.name, self.recipe, tls=site.options.tls)
 
     @property
     def size(self) -> int:

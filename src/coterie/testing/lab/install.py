@@ -18,9 +18,9 @@ from pathlib import Path
 from ...engines import load
 from ...errors import InvalidConfiguration
 from ...ports import EngineDescriptor
-from .binaries import Binary, Recipe, find, home, recipe_of, unpacked
+from .binaries import Binary, Recipe, home, unpacked
 from .errors import LabError
-from .registry import SERVERS
+from .registry import SERVERS, find, recipe_of
 
 __all__ = ["install"]
 
