@@ -52,7 +52,7 @@ class Partition(msgspec.Struct, frozen=True, tag_field="is", tag="partition"):
         return self.topic, self.partition
 
 
-class _Record(msgspec.Struct, frozen=True, tag_field="is", tag="record"):
+class _RecordLine(msgspec.Struct, frozen=True, tag_field="is", tag="record"):
     record: Stored
 
 
@@ -70,7 +70,7 @@ class End(msgspec.Struct, frozen=True, tag_field="is", tag="end"):
     checksum: str = ""
 
 
-_Line: TypeAlias = _Head | Item | Partition | _Record | _Replica | End
+_Line: TypeAlias = _Head | Item | Partition | _RecordLine | _Replica | End
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(_Line).decode
 
@@ -115,7 +115,7 @@ class DataFile:
                         raise self._damaged(f"something follows its last line, number {number}")
                     return line
                 entries += isinstance(line, Item)
-                records += isinstance(line, _Record)
+                records += isinstance(line, _RecordLine)
                 self.has_replica |= isinstance(line, _Replica)
                 digest.update(text)
         raise self._damaged("its end is missing")
@@ -146,7 +146,7 @@ class DataFile:
         for line in self._lines():
             if isinstance(line, Partition):
                 yield line
-            elif isinstance(line, _Record):
+            elif isinstance(line, _RecordLine):
                 yield line.record
 
     def replica(self) -> Iterator[tuple[str, bytes]]:
@@ -208,7 +208,7 @@ class Writer:
         self.entries += isinstance(line, Item)
         if isinstance(line, Stored):
             self.records += 1
-            self._write(_Record(line))
+            self._write(_RecordLine(line))
         else:
             self._write(line)
 

@@ -10,7 +10,7 @@ from nats.errors import OutboundBufferLimitError
 from nats_kit import Writers, create, eventually, follow, in_order, open_nats
 
 from coterie.engines.nats.config import NatsConfig
-from coterie.engines.nats.connection import Connection
+from coterie.engines.nats.connection import NatsConnection
 from coterie.errors import Outcome, Unavailable
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
@@ -117,7 +117,7 @@ async def test_a_connection_that_is_closed_while_it_is_made_anew_leaves_nothing_
     async with lab.start("nats") as cluster:
         before = asyncio.all_tasks()
         for number in range(60):
-            connection = Connection(NatsConfig.from_url(cluster.url), SystemEntropy())
+            connection = NatsConnection(NatsConfig.from_url(cluster.url), SystemEntropy())
             await connection.open()
             connection.client.hang_up()
             # The client rests for 50 ms before it connects.
@@ -146,7 +146,7 @@ async def test_every_wait_is_bounded_though_the_server_reads_nothing() -> None:
 
 async def test_a_client_of_a_member_that_reads_nothing_goes_to_another() -> None:
     async with lab.start("nats", members=3) as cluster:
-        connection = Connection(NatsConfig.from_url(in_order(cluster, 0)), SystemEntropy())
+        connection = NatsConnection(NatsConfig.from_url(in_order(cluster, 0)), SystemEntropy())
         await connection.open()
         await cluster.pause(0)
         async with asyncio.timeout(300):

@@ -28,7 +28,7 @@ from .calls import (
     failed,
     too_large,
 )
-from .connection import Connection
+from .connection import CallConnection
 from .steps import Steps
 from .timers import Deadlines
 
@@ -60,7 +60,7 @@ class ServedCall:
             self.task.cancel()
 
 
-class Answering(Connection):
+class Answering(CallConnection):
     """The end that answers."""
 
     peer: str

@@ -26,7 +26,7 @@ from .calls import (
     refused,
     too_large,
 )
-from .connection import CallLimits, Connection
+from .connection import CallConnection, CallLimits
 from .shared import ignore_error
 from .timers import Deadlines
 
@@ -57,7 +57,7 @@ class IncomingStream:
             self.waiter.set_result(None)
 
 
-class Calling(Connection):
+class Calling(CallConnection):
     """The end that calls: pairs answers with calls."""
 
     def __init__(self) -> None:

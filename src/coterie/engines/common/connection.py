@@ -9,7 +9,7 @@ from typing import Annotated, Any
 from ...errors import CoterieError, ProtocolError
 from ...ports.ranges import Count, Range, Timeout, check_fields
 
-__all__ = ["CallLimits", "Connection"]
+__all__ = ["CallConnection", "CallLimits"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -31,7 +31,7 @@ class CallLimits:
         check_fields(self)
 
 
-class Connection:
+class CallConnection:
     """One end of a connection. A wire says how it sends; `Calling` and `Answering` say what."""
 
     loop: asyncio.AbstractEventLoop

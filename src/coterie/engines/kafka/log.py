@@ -52,7 +52,7 @@ _POLL_S = 3.0
 _PAUSE_S = 0.05
 
 
-class _Lease(NamedTuple):
+class _PartitionFacts(NamedTuple):
     """What a client may assume of a partition until the event loop's time `until`."""
 
     until: float = -math.inf
@@ -76,7 +76,7 @@ class KafkaLog:
         self.readers: Pool[Reader] = Pool(lambda: Reader(config), config.url, **limits)
         self._appends: dict[Place, Batcher[Sequence[Record], int]] = {}
         self._prefetcher = Prefetcher(config)
-        self._leases: dict[Place, _Lease] = {}
+        self._leases: dict[Place, _PartitionFacts] = {}
         self._batch_bytes = _EXTERNAL_BATCH_BYTES if config.external else MAX_BATCH_BYTES
 
     def queues(self) -> Iterable[Usage]:
@@ -173,14 +173,14 @@ class KafkaLog:
 
     async def _first(self, topic: str, place: Place) -> int:
         """Return where a partition began at most `_LEASE_S` ago. Forget the records of a deleted topic."""
-        lease, now = self._leases.get(place, _Lease()), self._loop.time()
+        lease, now = self._leases.get(place, _PartitionFacts()), self._loop.time()
         if now < lease.until:
             return lease.first
         found = await self._ask(topic, place[1], lambda _, within_s: self._describe(topic, within_s))
         if found.id != lease.topic_id:
             self._prefetcher.forget(place)
         first = (await self.bounds(topic, place[1])).first
-        self._leases[place] = _Lease(now + _LEASE_S, first, found.id)
+        self._leases[place] = _PartitionFacts(now + _LEASE_S, first, found.id)
         return first
 
     async def bounds(self, topic: str, partition: int) -> Bounds:

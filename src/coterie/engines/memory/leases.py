@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 
 from ..common.commits import lease_lost
 
-__all__ = ["Lease", "Leases"]
+__all__ = ["GrantedLease", "Leases"]
 
 
 @dataclass(slots=True)
-class Lease:
+class GrantedLease:
     """A lease, and the keys that are deleted with it, in the order of their puts."""
 
     ttl_s: float
@@ -28,7 +28,7 @@ class Leases:
     __slots__ = ("_last_id", "_leases", "next_expiry")
 
     def __init__(self) -> None:
-        self._leases: dict[int, Lease] = {}
+        self._leases: dict[int, GrantedLease] = {}
         self._last_id = 0
         self.next_expiry: float = math.inf
         """No lease expires before this time, so most calls need not look at the leases."""
@@ -42,7 +42,7 @@ class Leases:
     def grant(self, ttl_s: float, now: float) -> int:
         """Add a lease of `ttl_s` seconds and return its id."""
         self._last_id += 1
-        self._leases[self._last_id] = Lease(ttl_s, now + ttl_s)
+        self._leases[self._last_id] = GrantedLease(ttl_s, now + ttl_s)
         self.next_expiry = min(self.next_expiry, now + ttl_s)
         return self._last_id
 

@@ -20,7 +20,7 @@ from ..common.urls import with_latest_login
 from .client import EndableClient
 from .config import NatsConfig
 
-__all__ = ["ATTEMPT_S", "PAUSE_S", "Connection", "NoAnswer"]
+__all__ = ["ATTEMPT_S", "PAUSE_S", "NatsConnection", "NoAnswer"]
 
 _log = logging.getLogger("coterie.nats")
 ATTEMPT_S = 1.0
@@ -44,7 +44,7 @@ class NoAnswer(enum.Enum):
     """The request or its answer was lost, or takes longer."""
 
 
-class Connection:
+class NatsConnection:
     """One connection. The client library reconnects; when it gives up, a new client takes over."""
 
     def __init__(self, config: NatsConfig, entropy: Entropy) -> None:

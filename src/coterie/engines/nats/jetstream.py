@@ -20,7 +20,7 @@ from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 
 from ...errors import CoterieError, InvalidConfiguration, Outcome, TooLarge, Unavailable
-from .connection import PAUSE_S, Connection, NoAnswer
+from .connection import PAUSE_S, NatsConnection, NoAnswer
 
 __all__ = ["NOT_FOUND", "WRONG_LAST", "Answer", "ApiError", "JetStream", "StoredMessage", "stored_message"]
 
@@ -89,7 +89,7 @@ class Answer(NamedTuple):
     headers: Mapping[str, str]
 
 
-class JetStream(Connection):
+class JetStream(NatsConnection):
     """JetStream over one connection."""
 
     connections: int = 0

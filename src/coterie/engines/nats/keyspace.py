@@ -18,7 +18,7 @@ from ...ports.entropy import Entropy
 from ..common.batching import Batcher
 from .connection import PAUSE_S, NoAnswer
 from .jetstream import WRONG_LAST, ApiError, JetStream, StoredMessage
-from .records import Message, Record, decode, encode
+from .records import Message, SubjectRecord, decode, encode
 
 __all__ = ["Keyspace", "Moment", "TooManySubjects", "View"]
 
@@ -47,7 +47,7 @@ class TooManySubjects(Exception):
 class View(NamedTuple):
     """The newest messages of some subjects, as of one moment."""
 
-    records: dict[str, Record]
+    records: dict[str, SubjectRecord]
     revision: int
     """The sequence of the stream's last message at that moment."""
 
@@ -111,7 +111,7 @@ class Keyspace:
         while True:
             view = await self._read_any([witness, *subjects], 0 if at is None else at.sequence)
             if view is not None:
-                found = view.records.pop(witness, Record()).sequence
+                found = view.records.pop(witness, SubjectRecord()).sequence
                 if found == at.sequence if at else marked is None or view.revision >= await marked - 1:
                     return view
             self._jetstream.check()
@@ -119,7 +119,7 @@ class Keyspace:
                 raise self._jetstream.unavailable(sent=False)
             await asyncio.sleep(PAUSE_S if view is None else 0)
 
-    async def read_one(self, subject: str) -> Record | None:
+    async def read_one(self, subject: str) -> SubjectRecord | None:
         """Return the newest message of a subject if one answer can tell it, which is quicker than `read`."""
         if self._replicas > 1:
             return None
@@ -144,7 +144,7 @@ class Keyspace:
             return await self.read([filter_])
         at = await self._moment()
         kept = await self._subjects(filter_, at)
-        subjects, records, entries = choose(kept), dict[str, Record](), 0
+        subjects, records, entries = choose(kept), dict[str, SubjectRecord](), 0
         for start in range(0, len(subjects), _AT_ONCE):
             part = subjects[start : start + _AT_ONCE]
             found = (await self.read(part, at)).records
@@ -164,7 +164,7 @@ class Keyspace:
             "max_bytes": _MAX_ANSWER_BYTES,
             "up_to_seq": up_to,
         }
-        records: dict[str, Record] = {}
+        records: dict[str, SubjectRecord] = {}
         expected = None
         while True:
             answer = await self._jetstream.read_any(self.name, request)
@@ -362,7 +362,7 @@ class Keyspace:
                 for subject in part:
                     self._deleted.pop(subject, None)
 
-    async def _purge(self, records: Mapping[str, Record]) -> None:
+    async def _purge(self, records: Mapping[str, SubjectRecord]) -> None:
         for subject, record in records.items():
             if record.value is None:
                 # What was written since is spared.

@@ -18,8 +18,8 @@ from ...ports.entropy import Entropy
 from ..common.commits import lease_lost
 from .jetstream import ApiError
 from .keyspace import Keyspace
-from .plan import Lease, read_lease
-from .records import Changes, Message, Record, encode, encode_changes
+from .plan import LeaseRecord, read_lease
+from .records import Changes, Message, SubjectRecord, encode, encode_changes
 from .subjects import lease_subject, subject_of
 
 __all__ = ["Judge", "Leases"]
@@ -46,7 +46,7 @@ class Judge:
         self._seen: dict[int, tuple[int, float]] = {}
         """How often each lease was renewed, and since when it was not."""
 
-    def look(self, leases: Mapping[int, Lease], now_s: float) -> list[int]:
+    def look(self, leases: Mapping[int, LeaseRecord], now_s: float) -> list[int]:
         """Return those of `leases` that are over. Called when the stream has just accepted a write."""
         known = self._seen if now_s - self._last_s <= self.pause_s + _GAP_S else {}
         self._last_s, self._seen = now_s, {}
@@ -82,7 +82,7 @@ class Leases:
         deadline = self._loop.time() + self._timeout_s
         while True:
             id_ = int.from_bytes(self._entropy.secret(8)) >> 1 or 1
-            if await self._replace(id_, Record(), Lease(math.ceil(ttl_s * 1000)), deadline):
+            if await self._replace(id_, SubjectRecord(), LeaseRecord(math.ceil(ttl_s * 1000)), deadline):
                 return id_
 
     async def renew(self, id_: int) -> None:
@@ -109,13 +109,13 @@ class Leases:
                 return
             now, later = lease.keys[:_AT_ONCE], lease.keys[_AT_ONCE:]
             gone = await self._entries(id_, now)
-            left = Lease(lease.ttl_ms, lease.renewals, later, ended=True) if later else None
+            left = LeaseRecord(lease.ttl_ms, lease.renewals, later, ended=True) if later else None
             if await self._replace(id_, record, left, deadline, gone) and left is None:
                 return
 
-    async def _read(self, id_: int) -> Record:
+    async def _read(self, id_: int) -> SubjectRecord:
         subject = lease_subject(id_)
-        return (await self._keyspace.read([subject])).records.get(subject, Record())
+        return (await self._keyspace.read([subject])).records.get(subject, SubjectRecord())
 
     async def _entries(self, id_: int, keys: list[str]) -> dict[str, int]:
         """Return those of `keys` that still have the lease, and the sequences of their entries."""
@@ -131,8 +131,8 @@ class Leases:
     async def _replace(
         self,
         id_: int,
-        record: Record,
-        lease: Lease | None,
+        record: SubjectRecord,
+        lease: LeaseRecord | None,
         deadline: float,
         entries: Mapping[str, int] = MappingProxyType({}),
     ) -> bool:
@@ -161,7 +161,7 @@ class Leases:
                 _log.debug("leases cannot be judged: %s", error)
                 pause_s = _GAP_S / 2
 
-    async def _all(self) -> dict[int, Lease]:
+    async def _all(self) -> dict[int, LeaseRecord]:
         """Return the leases that are alive."""
         found = {}
         for subject, record in (await self._keyspace.find("l.>")).records.items():

@@ -9,15 +9,15 @@ import msgspec
 from ...errors import Conflict, Fenced
 from ...ports.store import Commit
 from ..common.commits import lease_lost
-from .records import Message, Record, encode, encode_changes
+from .records import Message, SubjectRecord, encode, encode_changes
 from .subjects import fence_subject, lease_subject, subject_of
 
-__all__ = ["Lease", "Plan", "read_lease", "subjects_read"]
+__all__ = ["LeaseRecord", "Plan", "read_lease", "subjects_read"]
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Lease(msgspec.Struct, array_like=True):
+class LeaseRecord(msgspec.Struct, array_like=True):
     """A lease that is alive, as its subject holds it."""
 
     ttl_ms: int
@@ -31,11 +31,11 @@ class Lease(msgspec.Struct, array_like=True):
         return Message(lease_subject(lease), encode(_encode(self)))
 
 
-_decode_lease = msgspec.msgpack.Decoder(Lease).decode
+_decode_lease = msgspec.msgpack.Decoder(LeaseRecord).decode
 _decode_token = msgspec.msgpack.Decoder(int).decode
 
 
-def read_lease(record: Record) -> Lease | None:
+def read_lease(record: SubjectRecord) -> LeaseRecord | None:
     """Return the lease that a record holds, or None if it is gone."""
     return None if record.value is None else _decode_lease(record.value)
 
@@ -53,13 +53,13 @@ def subjects_read(commit: Commit) -> set[str]:
 class Plan:
     """Commits that go to the server together. None of them writes a key that another one reads or writes."""
 
-    def __init__(self, records: Mapping[str, Record]) -> None:
+    def __init__(self, records: Mapping[str, SubjectRecord]) -> None:
         self.checks: dict[str, int] = {}
         """The sequences on which the plan relies."""
         self._records = records
         self._written: set[str] = set()
         self._tokens: dict[str, int] = {}
-        self._leases: dict[int, Lease] = {}
+        self._leases: dict[int, LeaseRecord] = {}
         self._commits: list[list[Message]] = []
 
     def add(self, commit: Commit) -> bool:
@@ -113,7 +113,7 @@ class Plan:
         value = self._records[fence_subject(fence)].value
         return None if value is None else _decode_token(value)
 
-    def _lease(self, lease: int) -> Lease:
+    def _lease(self, lease: int) -> LeaseRecord:
         if lease not in self._leases:
             known = read_lease(self._records[lease_subject(lease)])
             assert known is not None  # noqa: S101 - `_check` has seen it

@@ -15,7 +15,7 @@ from ...errors import CorruptData
 from ...ports.store import ABSENT
 from .subjects import subject_of
 
-__all__ = ["Changes", "Message", "Record", "decode", "encode", "encode_changes"]
+__all__ = ["Changes", "Message", "SubjectRecord", "decode", "encode", "encode_changes"]
 
 _HEAD = struct.Struct(">?HHQ")
 """Whether there is a value, how many messages follow, how much the keys share, and the lease."""
@@ -31,7 +31,7 @@ class Message(NamedTuple):
     data: bytes
 
 
-class Record(NamedTuple):
+class SubjectRecord(NamedTuple):
     """The newest message of a subject. One that has none has a record with the sequence 0."""
 
     sequence: int = 0
@@ -58,12 +58,12 @@ def encode(value: bytes | None, lease: int = 0, following: int = 0, shared: int 
     return _HEAD.pack(value is not None, following, shared, lease) + (value or b"")
 
 
-def decode(sequence: int, data: bytes) -> Record:
+def decode(sequence: int, data: bytes) -> SubjectRecord:
     """Return the record that a message holds. Raises `CorruptData` for what this engine has not written."""
     if len(data) < _HEAD.size:
         raise CorruptData(f"the message {sequence} of the store's stream holds no entry")
     present, following, shared, lease = _HEAD.unpack_from(data)
-    return Record(sequence, data[_HEAD.size :] if present else None, lease, following, shared)
+    return SubjectRecord(sequence, data[_HEAD.size :] if present else None, lease, following, shared)
 
 
 def encode_changes(changes: Changes) -> Iterator[Message]:

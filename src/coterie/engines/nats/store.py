@@ -30,7 +30,7 @@ from .jetstream import JetStream
 from .keyspace import Keyspace, View
 from .leases import Leases
 from .plan import Plan, subjects_read
-from .records import Record, decode
+from .records import SubjectRecord, decode
 from .subjects import RESERVED, filter_of, key_of, subject_of
 
 __all__ = ["NatsStore"]
@@ -61,10 +61,10 @@ class NatsStore:
         self.keyspace: Keyspace = Keyspace(
             jetstream, f"{config.prefix}-store", replicas=replicas, entropy=entropy
         )
-        self._known: dict[str, Record] = {}
+        self._known: dict[str, SubjectRecord] = {}
         self._connection = 0
         """During which connection the client has learned what it knows."""
-        self._gets: Batcher[str, Record] = Batcher(
+        self._gets: Batcher[str, SubjectRecord] = Batcher(
             self._read, config, max_batch=64, max_under_way=_MAX_READS, merge_equal=True
         )
         self._max_alone = 16 if replicas == 1 else 2
@@ -102,13 +102,13 @@ class NatsStore:
         self.check()
         return _entry(key, await self._gets.ask(subject_of(key)))
 
-    async def _read(self, subjects: list[str], deadline: float) -> list[Record]:
+    async def _read(self, subjects: list[str], deadline: float) -> list[SubjectRecord]:
         one = await self.keyspace.read_one(subjects[0]) if len(subjects) == 1 else None
         if one is not None:
             self._remember([(subjects[0], one)])
             return [one]
         records = (await self.keyspace.read(subjects, deadline=deadline)).records
-        found = [records.get(subject, Record()) for subject in subjects]
+        found = [records.get(subject, SubjectRecord()) for subject in subjects]
         self._remember(zip(subjects, found, strict=True))
         return found
 
@@ -176,7 +176,7 @@ class NatsStore:
             view = None
             if must_read or not subjects <= self._known.keys():
                 view = await self.keyspace.read(subjects, deadline=deadline)
-                self._remember((subject, view.records.get(subject, Record())) for subject in subjects)
+                self._remember((subject, view.records.get(subject, SubjectRecord())) for subject in subjects)
             plan, planned, must_read = Plan(self._known), list[int](), view is None
             for index in waiting:
                 try:
@@ -202,7 +202,7 @@ class NatsStore:
                 elif view is not None:
                     results |= dict.fromkeys(planned, view.revision)
 
-    def _remember(self, records: Iterable[tuple[str, Record]]) -> None:
+    def _remember(self, records: Iterable[tuple[str, SubjectRecord]]) -> None:
         """Remember records, without the values of programs. A server may come back with an older state."""
         if self._connection != self._jetstream.connections:
             self._connection = self._jetstream.connections
@@ -275,7 +275,7 @@ class NatsStore:
         await self.keyspace.close()
 
 
-def _entry(key: str, record: Record) -> Entry | None:
+def _entry(key: str, record: SubjectRecord) -> Entry | None:
     return None if record.value is None else Entry(key, record.value, record.version, record.lease)
 
 

@@ -20,7 +20,7 @@ from ...ports.store import Batch, Change
 from ..common.feed import Feed
 from ..common.prefixes import end_of
 from .config import PostgresConfig
-from .connection import Connection
+from .connection import PostgresConnection
 
 __all__ = ["Changes"]
 
@@ -63,7 +63,7 @@ PRUNE_S = 5.0
 class Changes:
     """The changes of one engine's database. `feed` has the watches."""
 
-    def __init__(self, connection: Connection, config: PostgresConfig, feed: Feed) -> None:
+    def __init__(self, connection: PostgresConnection, config: PostgresConfig, feed: Feed) -> None:
         self._connection = connection
         self._config = config
         self._feed = feed

@@ -16,7 +16,7 @@ from ..common.shared import ignore_error
 from ..common.urls import with_latest_login
 from .config import PostgresConfig
 
-__all__ = ["AlreadyApplied", "Connection", "connect_errors", "connect_options", "error_of"]
+__all__ = ["AlreadyApplied", "PostgresConnection", "connect_errors", "connect_options", "error_of"]
 
 _BACK_OFF_S = (0.02, 1.0)
 
@@ -40,7 +40,7 @@ class AlreadyApplied(Exception):
     """A batch was sent again though it had been applied."""
 
 
-class Connection:
+class PostgresConnection:
     """Runs one statement at a time, in the order of the calls. Connects when it is first used."""
 
     def __init__(self, config: PostgresConfig, entropy: Entropy) -> None:

@@ -9,7 +9,7 @@ from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.usage import Usage
 from .config import PostgresConfig
-from .connection import Connection
+from .connection import PostgresConnection
 from .guarantees import Settings, guarantees
 from .log import PostgresLog
 from .poller import Poller
@@ -25,7 +25,7 @@ class PostgresEngine:
 
     name = "postgres"
 
-    def __init__(self, pool: Pool, gets: Connection, settings: Settings, entropy: Entropy) -> None:
+    def __init__(self, pool: Pool, gets: PostgresConnection, settings: Settings, entropy: Entropy) -> None:
         self.pool: Pool = pool
         self._poller = Poller(pool.add(), pool.config, entropy)
         store, log = guarantees(settings)

@@ -11,7 +11,7 @@ from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from ..common.batching import Batcher
 from .config import PostgresConfig
-from .connection import AlreadyApplied, Connection
+from .connection import AlreadyApplied, PostgresConnection
 
 __all__ = ["Answer", "Lane"]
 
@@ -38,7 +38,7 @@ class Lane(Generic[O]):
 
     def __init__(
         self,
-        connection: Connection,
+        connection: PostgresConnection,
         config: PostgresConfig,
         entropy: Entropy,
         *,

@@ -14,7 +14,7 @@ from ...ports.entropy import Entropy
 from ...ports.forks import keep_transport_from_children
 from ...ports.usage import Usage
 from .config import PostgresConfig
-from .connection import Connection, connect_errors, connect_options
+from .connection import PostgresConnection, connect_errors, connect_options
 
 __all__ = ["PostgresParticipant"]
 
@@ -111,7 +111,7 @@ class PostgresParticipant:
         self._config = PostgresConfig.from_url(url)
         self._entropy = entropy
         self._pool: Any = None
-        self._ends: Connection | None = None
+        self._ends: PostgresConnection | None = None
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
@@ -171,7 +171,7 @@ class PostgresParticipant:
 
     async def _fetch(self, statement: str, *values: Any) -> list[Any]:
         if self._ends is None:
-            self._ends = Connection(self._config, self._entropy)
+            self._ends = PostgresConnection(self._config, self._entropy)
         deadline = asyncio.get_running_loop().time() + self._config.operation_timeout_s
         return await self._ends.fetch(statement, *values, deadline=deadline)
 

@@ -16,7 +16,7 @@ from ...ports.background import Background
 from ...ports.entropy import Entropy
 from .changes import PRUNE_S
 from .config import PostgresConfig
-from .connection import Connection
+from .connection import PostgresConnection
 
 __all__ = ["Place", "Poller"]
 
@@ -57,7 +57,7 @@ class _Reader:
 class Poller:
     """Wakes the readers of the log, and tells the store when there is something to do."""
 
-    def __init__(self, connection: Connection, config: PostgresConfig, entropy: Entropy) -> None:
+    def __init__(self, connection: PostgresConnection, config: PostgresConfig, entropy: Entropy) -> None:
         self._connection = connection
         self._config = config
         self._loop = asyncio.get_running_loop()

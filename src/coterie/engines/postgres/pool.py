@@ -8,7 +8,7 @@ from typing import Any
 
 from ...ports.entropy import Entropy
 from .config import PostgresConfig
-from .connection import Connection
+from .connection import PostgresConnection
 
 __all__ = ["QUERY_CONNECTIONS", "Pool"]
 
@@ -24,15 +24,15 @@ class Pool:
         self.config: PostgresConfig = config
         self._entropy = entropy
         self._time = asyncio.get_running_loop().time
-        self._all: list[Connection] = []
+        self._all: list[PostgresConnection] = []
         self._shared = [self.add() for _ in range(QUERY_CONNECTIONS)]
 
-    def add(self) -> Connection:
+    def add(self) -> PostgresConnection:
         """Return a new connection for the caller alone. It is closed with the pool."""
-        self._all.append(Connection(self.config, self._entropy))
+        self._all.append(PostgresConnection(self.config, self._entropy))
         return self._all[-1]
 
-    def least_busy(self) -> Connection:
+    def least_busy(self) -> PostgresConnection:
         """Return the shared connection with the fewest pending statements."""
         return min(self._shared, key=lambda connection: connection.pending)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
 from .config import PostgresConfig
-from .connection import Connection
+from .connection import PostgresConnection
 from .functions import FORMAT, SCHEMA
 from .guarantees import Settings
 
@@ -36,7 +36,7 @@ COMMIT;
 _OLDEST = 140_000
 
 
-async def prepare(connection: Connection, config: PostgresConfig, deadline: float) -> Settings:
+async def prepare(connection: PostgresConnection, config: PostgresConfig, deadline: float) -> Settings:
     """Check the server, create the schema if there is none, and return the settings.
 
     Raises `InvalidConfiguration`, `CorruptData` for another format, and `Unavailable` for a standby.

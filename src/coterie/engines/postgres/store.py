@@ -28,7 +28,7 @@ from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
 from .changes import Changes
-from .connection import Connection
+from .connection import PostgresConnection
 from .lane import Lane
 from .operations import Busy, Operation, commit_operation, grant, pack, pack_put, renew, unpack
 from .poller import Poller
@@ -72,7 +72,12 @@ class PostgresStore:
     """OpenTelemetry's name for it."""
 
     def __init__(
-        self, pool: Pool, gets: Connection, poller: Poller, guarantees: StoreGuarantees, entropy: Entropy
+        self,
+        pool: Pool,
+        gets: PostgresConnection,
+        poller: Poller,
+        guarantees: StoreGuarantees,
+        entropy: Entropy,
     ) -> None:
         self._pool = pool
         self._get_connection = gets

@@ -84,7 +84,7 @@ class Applied:
 
 
 @dataclass(slots=True)
-class _Lease:
+class _LeaseRow:
     ttl_s: float
     ends: float
 
@@ -140,7 +140,7 @@ class Applier:
         self._next_topic: int = meta["next_topic"]
         self._stored_revision = self._revision
         self._leases = {
-            id_: _Lease(ttl_s, ends) for id_, ttl_s, ends in self._execute("SELECT * FROM leases")
+            id_: _LeaseRow(ttl_s, ends) for id_, ttl_s, ends in self._execute("SELECT * FROM leases")
         }
         self._topics: dict[str, tuple[int, int]] = {
             name: (id_, count)
@@ -332,7 +332,7 @@ class Applier:
 
     # Leases
 
-    def _live(self, id_: int) -> _Lease:
+    def _live(self, id_: int) -> _LeaseRow:
         lease = self._leases.get(id_)
         if lease is None or lease.ends <= self._clock.boottime():
             raise lease_lost(id_)
@@ -344,7 +344,7 @@ class Applier:
         ends = self._clock.boottime() + operation.ttl_s
         self._execute("UPDATE meta SET value = ? WHERE name = 'next_lease'", (self._next_lease,))
         self._execute("INSERT INTO leases VALUES (?, ?, ?)", (id_, operation.ttl_s, ends))
-        self._leases[id_] = _Lease(operation.ttl_s, ends)
+        self._leases[id_] = _LeaseRow(operation.ttl_s, ends)
         return id_
 
     def _renew(self, operation: Renew) -> int:

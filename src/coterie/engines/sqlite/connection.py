@@ -17,9 +17,9 @@ from ...ports.forks import own_descriptor, return_to_children
 from .operations import Operation, Result
 
 __all__ = [
-    "Connection",
     "Join",
     "Message",
+    "MessageSocket",
     "Notification",
     "Results",
     "Resync",
@@ -82,7 +82,7 @@ _decode = msgspec.msgpack.Decoder(Message).decode
 _pack = PREFIX.pack
 
 
-class Connection(asyncio.Protocol):
+class MessageSocket(asyncio.Protocol):
     """One end of a connection. Messages of one iteration of the loop are sent together."""
 
     def __init__(self) -> None:

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from ...errors import InvalidArgument, Outcome, ProtocolError, TooLarge, Unavailable
 from ...ports.store import Change
 from .connection import (
-    Connection,
     Join,
     Message,
+    MessageSocket,
     Notification,
     Results,
     Resync,
@@ -24,7 +24,7 @@ from .operations import Operation, Result, failed
 __all__ = ["Follower"]
 
 
-class Follower(Connection):
+class Follower(MessageSocket):
     """Submits operations and hands their results to `on_result`, by number."""
 
     def __init__(self, session: str, notifier: Notifier, on_result: Callable[[int, Result], None]) -> None:

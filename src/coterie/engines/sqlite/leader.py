@@ -12,9 +12,9 @@ from ...ports.forks import keep_from_children, return_to_children
 from .batch import Applied
 from .config import SqliteConfig
 from .connection import (
-    Connection,
     Join,
     Message,
+    MessageSocket,
     Notification,
     Results,
     Resync,
@@ -36,7 +36,7 @@ _RETRY_EXPIRY_S = 0.5
 """How long after a failure, such as a full disk, the leader tries again to end leases."""
 
 
-class _Session:
+class _FollowerSession:
     """A follower, over all its connections."""
 
     __slots__ = ("last_seen", "peer", "pending", "results")
@@ -50,13 +50,13 @@ class _Session:
         self.last_seen: float = 0.0
 
 
-class _Peer(Connection):
+class _Peer(MessageSocket):
     """A connection from a follower."""
 
     def __init__(self, leader: Leader) -> None:
         super().__init__()
         self._leader = leader
-        self._session: _Session | None = None
+        self._session: _FollowerSession | None = None
         self._id = ""
         self._results: list[tuple[int, Result]] = []
         self._missed = False
@@ -83,7 +83,7 @@ class _Peer(Connection):
     def _join(self, id_: str) -> None:
         self._id = id_
         self._leader.forget_sessions()
-        session = self._session = self._leader.sessions.setdefault(id_, _Session())
+        session = self._session = self._leader.sessions.setdefault(id_, _FollowerSession())
         if session.peer is not None and session.peer is not self:
             # The follower sends again whatever is still in the old connection. Doing both would repeat it.
             session.peer.abort()
@@ -161,9 +161,9 @@ class Leader:
         self._publish = publish
         self._loop = asyncio.get_running_loop()
         self.writer: Writer = Writer(config, clock, boot, on_written=self._written)
-        self.sessions: dict[str, _Session] = {}
+        self.sessions: dict[str, _FollowerSession] = {}
         for id_, blob in self.writer.applier.sessions():
-            self.sessions[id_] = session = _Session()
+            self.sessions[id_] = session = _FollowerSession()
             session.results = decode_results(blob)
             session.last_seen = self._loop.time()
         self.connections: set[_Peer] = set()
@@ -194,7 +194,7 @@ class Leader:
         found = self.sessions.get(session)
         return {} if found is None else dict(found.results)
 
-    def submit_remote(self, message: Submit, id_: str, session: _Session) -> None:
+    def submit_remote(self, message: Submit, id_: str, session: _FollowerSession) -> None:
         """Do an operation of a follower."""
 
         def finish(number: int, result: Result) -> None:

@@ -15,7 +15,7 @@ from ...errors import CoterieError, PermissionDenied, ProtocolError, Unavailable
 from ...ports.codec.frames import PREFIX, FrameSplitter
 from ...ports.forks import own_descriptor, return_to_children
 from ..common.calls import printable, too_large
-from ..common.connection import Connection
+from ..common.connection import CallConnection
 from .config import WireConfig
 from .messages import MAX_MESSAGES, Message, Ping, Pong, Reject, decode, encode
 from .tls import TlsStream
@@ -30,7 +30,7 @@ _CLOSING_S = 1.0
 """How long what waits to be written may delay the end of a connection."""
 
 
-class TcpConnection(Connection, asyncio.Protocol):
+class TcpConnection(CallConnection, asyncio.Protocol):
     """One end of a connection.
 
     The messages of one turn of the loop leave in one frame. A peer that is silent is pinged, and dropped if

@@ -6,13 +6,15 @@ import pytest
 
 from coterie.engines.nats import leases
 from coterie.engines.nats.leases import Judge
-from coterie.engines.nats.plan import Lease
+from coterie.engines.nats.plan import LeaseRecord
 
 
 def ends(looks: list[tuple[float, int]]) -> float | None:
     """Look at a lease at these times, when it was renewed so often; return when it is over."""
     judge = Judge()
-    return next((at_s for at_s, renewals in looks if judge.look({1: Lease(10_000, renewals)}, at_s)), None)
+    return next(
+        (at_s for at_s, renewals in looks if judge.look({1: LeaseRecord(10_000, renewals)}, at_s)), None
+    )
 
 
 def silent(start_s: int, end_s: int, renewals: int = 0) -> list[tuple[float, int]]:
@@ -35,12 +37,12 @@ def test_without_that_rule_an_outage_ends_the_lease(monkeypatch: pytest.MonkeyPa
 
 
 def test_the_rest_of_an_ended_lease_is_deleted_at_once() -> None:
-    assert Judge().look({1: Lease(10_000, ended=True), 2: Lease(10_000)}, 5.0) == [1]
+    assert Judge().look({1: LeaseRecord(10_000, ended=True), 2: LeaseRecord(10_000)}, 5.0) == [1]
 
 
 def test_short_leases_are_looked_at_often() -> None:
     judge = Judge()
-    judge.look({1: Lease(300), 2: Lease(10_000)}, 5.0)
+    judge.look({1: LeaseRecord(300), 2: LeaseRecord(10_000)}, 5.0)
     assert judge.pause_s < 0.1
     judge.look({}, 5.1)
     assert judge.pause_s > 1

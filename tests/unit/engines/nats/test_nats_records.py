@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.engines.nats.records import Record, decode, encode_changes
+from coterie.engines.nats.records import SubjectRecord, decode, encode_changes
 from coterie.engines.nats.subjects import filter_of, key_of, subject_of
 from coterie.errors import CorruptData
 
@@ -50,6 +50,6 @@ def test_a_deleted_key_has_no_version_but_a_revision() -> None:
     [message] = encode_changes({"key": (None, 0)})
     record = decode(7, message.data)
     assert (record.value, record.version, record.revision) == (None, 0, 7)
-    assert Record().version == 0
+    assert SubjectRecord().version == 0
     with pytest.raises(CorruptData, match="holds no entry"):
         decode(7, b"nonsense")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.engines.postgres.config import PostgresConfig
-from coterie.engines.postgres.connection import Connection
+from coterie.engines.postgres.connection import PostgresConnection
 from coterie.errors import Outcome, Unavailable
 from coterie.ports.system import SystemEntropy
 
@@ -32,8 +32,10 @@ class BrokenOff:
         return
 
 
-def over(broken: BrokenOff) -> Connection:
-    connection = Connection(PostgresConfig(dsn="postgresql://nobody@127.0.0.1:1/none"), SystemEntropy())
+def over(broken: BrokenOff) -> PostgresConnection:
+    connection = PostgresConnection(
+        PostgresConfig(dsn="postgresql://nobody@127.0.0.1:1/none"), SystemEntropy()
+    )
     connection._connection = broken
     return connection
 
