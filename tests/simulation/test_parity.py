@@ -581,7 +581,7 @@ def test_the_errors_of_wrong_arguments(run: Run) -> None:
             await loop.create_server(asyncio.Protocol)
         async with serving(echo) as port:
             transport, _ = await loop.create_connection(asyncio.Protocol, "127.0.0.1", port)
-            with pytest.raises(TypeError, match="bytes-like"):
+            with pytest.raises(TypeError, match="must be a bytes"):
                 transport.write("text")  # type: ignore[arg-type]
             transport.close()
 

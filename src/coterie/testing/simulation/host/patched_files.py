@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import errno
 import fcntl
+import glob
 import mmap
 import os
 import stat
@@ -26,7 +27,7 @@ def patch(patches: Patches) -> None:
     """Let files be those of the host."""
     patches.simulate(builtins, {"open": _open})
     patches.simulate(os, {"open": _os_open, "rename": _rename, "replace": _rename, "sendfile": _sendfile})
-    patches.simulate(os, {"sync": _sync})
+    patches.simulate(os, {"sync": _sync, "copy_file_range": _copy_range})
     for kind, calls in ((_on_descriptor, _DESCRIPTORS), (_looking, _LOOKS), (_changing, _CHANGES)):
         patches.simulate(os, {name: kind(act) for name, act in calls.items()})
     patches.simulate(fcntl, dict.fromkeys(("flock", "lockf"), _on_descriptor(_lock)))
@@ -34,8 +35,10 @@ def patch(patches: Patches) -> None:
     for name in ("link", "symlink", "chdir", "mkfifo", "chroot"):
         patches.simulate(os, {name: _never(refused(f"os.{name}", hint))})
     patches.replace(mmap, "mmap", _memory_map)
-    # This one has `os.unlink` as the default of a parameter.
-    patches.replace_defaults(tempfile._TemporaryFileCloser)  # type: ignore[attr-defined]  # noqa: SLF001
+    # These classes keep functions of `os` from the time of their import, in some versions of Python.
+    for module, name in ((tempfile, "_TemporaryFileCloser"), (glob, "_StringGlobber")):
+        if hasattr(module, name):
+            patches.replace_within(getattr(module, name))
 
 
 def _memory_map(original: Any) -> Any:
@@ -111,6 +114,12 @@ def _sendfile(  # noqa: PLR0917 - the order of its parameters
     if out < FIRST_FD:
         raise os_error(errno.EINVAL)  # The caller then sends by itself.
     return files.get(out).write(os.pread(source, count, offset))
+
+
+def _copy_range(_here: Environment, original: Any, source: int, out: int, *args: Any, **options: Any) -> int:
+    if max(source, out) >= FIRST_FD:
+        raise os_error(errno.EXDEV)  # The caller then copies by itself.
+    return int(original(source, out, *args, **options))
 
 
 def _never(answer: Answer) -> Answer:
@@ -264,6 +273,7 @@ _DESCRIPTORS: dict[str, Callable[..., Any]] = {
     "fdatasync": lambda raw: raw.disk.sync(raw.file),
     "close": SimulatedFile.close,
     "read": _read,
+    "readinto": SimulatedFile.readinto,
     "write": SimulatedFile.write,
     "pread": lambda raw, size, offset: bytes(raw.file.data[offset : offset + size]),
     "pwrite": _write_at,

@@ -11,13 +11,15 @@ import platform
 import socket
 import sqlite3
 import subprocess
+import sys
 from typing import Any
 
 from ..errors import refuse
+from ..loop.handles import SimulatedTask
 from ..network.names import lookup_now
 from ..network.sockets import SimulatedSocket
 from .environment import Environment
-from .patches import Answer, Patches, current_environment, outside, refused
+from .patches import Answer, Patches, outside, refused
 
 __all__ = ["patch"]
 
@@ -29,13 +31,17 @@ _PROCESSORS = 4
 def patch(patches: Patches) -> None:
     """Let the operating system be that of the host."""
     patches.simulate(asyncio, {"all_tasks": _all_tasks})
+    patches.simulate_class(asyncio, "Task", _new_task, SimulatedTask)
+    if sys.version_info >= (3, 12):
+        eagerly = asyncio.create_eager_task_factory(asyncio.Task)
+        patches.replace(asyncio, "eager_task_factory", lambda _: eagerly)
     patches.simulate(importlib, {"import_module": _import_module})
     patches.simulate(os, _MACHINE)
     patches.simulate(platform, {"node": lambda here, _original: here.hostname, "processor": _on_the_machine})
     patches.simulate(platform, dict.fromkeys(("platform", "libc_ver"), _on_the_machine))
     patches.simulate(ctypes.util, {"find_library": _on_the_machine})
     patches.simulate(socket, _NETWORK)
-    patches.replace(socket, "socket", _socket_class)
+    patches.simulate_class(socket, "socket", _new_socket, SimulatedSocket)
     patches.simulate(sqlite3, {"connect": _sqlite})
     processes = ("fork", "forkpty", "system", "popen", "posix_spawn", "posix_spawnp", "execv", "execve")
     patches.simulate(os, {name: refused(f"os.{name}", _PROCESS) for name in processes})
@@ -70,6 +76,11 @@ def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
     return {task for task in original(here.loop) if getattr(task, "scope", None) is scope}
 
 
+def _new_task(here: Environment, coro: Any, *, loop: Any = None, **options: Any) -> asyncio.Task[Any]:
+    """Return a task that is made without `create_task`, as eager ones are. It ends with its process, too."""
+    return here.loop.new_task(coro, **options)
+
+
 def _import_module(_here: Environment, _original: Any, name: str, package: str | None = None) -> Any:
     """Import as the statement does, which finds the host's own copy."""
     return builtins.__import__(importlib.util.resolve_name(name, package), fromlist=("__name__",))
@@ -101,25 +112,6 @@ _NETWORK: dict[str, Answer] = {
     "gethostbyname": lambda here, _original, name: here.loop.fabric.resolve(here.loop.stack, name)[0],
     "socketpair": refused("a socket pair", "use a server on the host itself"),
 }
-
-
-def _socket_class(original: Any) -> Any:
-    """Return a substitute for the class `socket.socket`, which makes sockets of both kinds and knows both."""
-
-    class Kind(type(original)):  # type: ignore[misc]
-        def __call__(cls, *args: Any, **options: Any) -> Any:
-            here = current_environment()
-            if here is None or cls is not substitute:
-                return type.__call__(original if cls is substitute else cls, *args, **options)
-            return _new_socket(here, *args, **options)
-
-        def __instancecheck__(cls, instance: object) -> bool:
-            if cls is substitute:
-                return isinstance(instance, (original, SimulatedSocket))
-            return type.__instancecheck__(cls, instance)
-
-    substitute: Any = Kind("socket", (original,), {"__doc__": original.__doc__, "__slots__": ()})
-    return substitute
 
 
 def _new_socket(

@@ -33,7 +33,7 @@ _THREAD = refused(
 def patch(patches: Patches) -> None:
     """Let executors and the worker threads of anyio run their functions on the loop; refuse other threads."""
     patches.simulate(threading.Thread, {"start": _start})
-    patches.simulate(_thread, {"start_new_thread": _THREAD})
+    patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _THREAD))
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})
     patches.simulate(time, {"sleep": _sleep})
     if (resolver := sys.modules.get("aiohttp.resolver")) is not None:

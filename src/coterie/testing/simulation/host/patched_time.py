@@ -12,6 +12,7 @@ import time
 import uuid
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from .environment import Environment
 from .patches import Answer, Patches, current_environment
@@ -27,6 +28,7 @@ def patch(patches: Patches) -> None:
     patches.simulate(os, dict.fromkeys(("urandom", "getrandom"), _entropy))
     patches.simulate(ssl, {"RAND_bytes": _entropy})
     patches.simulate(uuid, {"getnode": _node, "_generate_time_safe": _uuid1})
+    patches.simulate(uuid, dict.fromkeys(("uuid6", "uuid7"), _rising_uuid))
     _patch_datetime(patches)
 
 
@@ -105,6 +107,22 @@ def _uuid1(here: Environment, _original: Any) -> tuple[bytes, None]:
     fields = (ticks & 0xFFFFFFFF, ticks >> 32 & 0xFFFF, ticks >> 48 & 0x0FFF)
     made = uuid.UUID(fields=(*fields, sequence >> 8, sequence & 0xFF, uuid.getnode()), version=1)
     return made.bytes, None
+
+
+_UUID_COUNTERS = {"_last_timestamp_v6": None, "_last_timestamp_v7": None, "_last_counter_v7": 0}
+_uuid_counters: WeakKeyDictionary[Environment, dict[str, Any]] = WeakKeyDictionary()
+
+
+def _rising_uuid(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+    """Answer for UUIDs that rise within a process. So each process needs the module's counters for itself."""
+    module = vars(uuid)
+    real = {name: module[name] for name in _UUID_COUNTERS}
+    module.update(_uuid_counters.get(here, _UUID_COUNTERS))
+    try:
+        return original(*args, **options)
+    finally:
+        _uuid_counters[here] = {name: module[name] for name in real}
+        module.update(real)
 
 
 def _now(here: Environment, cls: Any, tz: dt.tzinfo | None = None) -> Any:

@@ -70,6 +70,10 @@ class Patches:
             if hasattr(owner, name):
                 self.replace(owner, name, functools.partial(_dispatcher, answer))
 
+    def simulate_class(self, owner: Any, name: str, make: Callable[..., object], made: type) -> None:
+        """Let simulated code that calls the class `owner.name` get `make(environment, ...)`, a `made`."""
+        self.replace(owner, name, functools.partial(_dispatching_class, make, made))
+
     def replace(self, owner: Any, name: str, make: Callable[[Any], Any]) -> None:
         """Replace `owner.name` by what `make` returns for it."""
         original = getattr(owner, name)
@@ -89,9 +93,12 @@ class Patches:
                     self._originals.callback(names.__setitem__, name, value)
                     names[name] = substitute
 
-    def replace_defaults(self, owner: type) -> None:
-        """Replace the same functions where methods of `owner` have them as defaults of parameters."""
-        for method in vars(owner).values():
+    def replace_within(self, owner: type) -> None:
+        """Replace the same functions where `owner` has them as static methods, or as defaults of methods."""
+        for name, method in list(vars(owner).items()):
+            if isinstance(method, staticmethod) and id(method.__func__) in self._substitutes:
+                self._originals.callback(setattr, owner, name, method)
+                setattr(owner, name, staticmethod(self._substitutes[id(method.__func__)]))
             defaults = getattr(method, "__defaults__", None) or ()
             if any(id(value) in self._substitutes for value in defaults):
                 self._originals.callback(setattr, method, "__defaults__", defaults)
@@ -113,3 +120,22 @@ def _dispatcher(answer: Answer, original: Any) -> Any:
         return original(*args, **options) if here is None else answer(here, original, *args, **options)
 
     return simulated
+
+
+def _dispatching_class(make: Callable[..., object], made: type, original: Any) -> Any:
+    """Return a substitute for a class, which makes objects of both kinds and knows both as its instances."""
+
+    class Kind(type(original)):  # type: ignore[misc]
+        def __call__(cls, *args: Any, **options: Any) -> Any:
+            here = current_environment()
+            if here is None or cls is not substitute:
+                return type.__call__(original if cls is substitute else cls, *args, **options)
+            return make(here, *args, **options)
+
+        def __instancecheck__(cls, instance: object) -> bool:
+            if cls is substitute:
+                return isinstance(instance, (original, made))
+            return type.__instancecheck__(cls, instance)
+
+    substitute: Any = Kind(original.__name__, (original,), {"__doc__": original.__doc__, "__slots__": ()})
+    return substitute

@@ -84,8 +84,11 @@ class SimulatedTask(asyncio.Task[T]):
 
     __slots__ = ("_order", "scope")
 
-    scope: Scope
     _order: int
+
+    def __init__(self, coro: Any, scope: Scope, **options: Any) -> None:
+        self.scope = scope  # First, since an eager task takes its first step while it is made.
+        super().__init__(coro, **options)
 
     def __hash__(self) -> int:
         try:

@@ -214,17 +214,23 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
         factory = self._factories.get(self.scope) if self._factories else None
-        if factory is not None:
-            made: asyncio.Task[T] = factory(self, coro, **({} if context is None else {"context": context}))
-            if name is not None:
-                made.set_name(str(name))
-            return made
+        if context is not None:
+            options["context"] = context
+        if factory is None:
+            return self.new_task(coro, name=name, **options)
+        made: asyncio.Task[T] = factory(self, coro, **options)
+        if name is not None:
+            made.set_name(str(name))
+        return made
+
+    def new_task(
+        self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], *, name: object = None, **options: Any
+    ) -> asyncio.Task[T]:
+        """Return a task of the present scope, as `asyncio.Task` does: without asking a task factory."""
         if name is None:
             self._tasks_named += 1
             name = f"Task-{self._tasks_named}"
-        task: SimulatedTask[T] = SimulatedTask(coro, loop=self, name=str(name), context=context, **options)
-        task.scope = self.scope
-        return task
+        return SimulatedTask(coro, self.scope, loop=self, name=str(name), **options)
 
     def set_task_factory(self, factory: Any) -> None:
         self._factories[self.scope] = factory

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextvars import Context
 from typing import Any, TypeVar, TypeVarTuple
 
 from ..errors import refuse
@@ -68,11 +69,15 @@ class SimulationLoop(VirtualLoop):
 
     # Watching sockets: all that asyncio does with them comes to these four.
 
-    def _add_reader(self, fd: Any, callback: Callable[..., object], *args: Any) -> Watcher:
-        return self._socket(fd).watch("readable", callback, args)
+    def _add_reader(
+        self, fd: Any, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> Watcher:
+        return self._socket(fd).watch("readable", Watcher(callback, args, context))
 
-    def _add_writer(self, fd: Any, callback: Callable[..., object], *args: Any) -> Watcher:
-        return self._socket(fd).watch("writable", callback, args)
+    def _add_writer(
+        self, fd: Any, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> Watcher:
+        return self._socket(fd).watch("writable", Watcher(callback, args, context))
 
     def _remove_reader(self, fd: Any) -> bool:
         return self._unwatch("readable", fd)
@@ -93,7 +98,7 @@ class SimulationLoop(VirtualLoop):
         return found is not None and found.unwatch(what)
 
     async def _accept_connection2(
-        self, factory: Any, conn: SimulatedSocket, extra: Any, context: Any, server: Any, *timeouts: Any
+        self, factory: Any, conn: SimulatedSocket, extra: Any, tls: Any, server: Any, *more: Any, **options: Any
     ) -> None:
         """Serve a connection, unless its server was closed since.
 
@@ -103,7 +108,7 @@ class SimulationLoop(VirtualLoop):
             conn.close()
             return
         serve: Any = super()._accept_connection2  # type: ignore[misc]
-        await serve(factory, conn, extra, context, server, *timeouts)
+        await serve(factory, conn, extra, tls, server, *more, **options)
 
     # The trace holds only the size of what is encrypted: keys differ in every run.
 

@@ -6,11 +6,11 @@ non-blocking, as in reality, and is refused when it is blocking, since it would 
 
 from __future__ import annotations
 
-import contextvars
 import errno
 import os
 import socket
 from collections.abc import Callable, Iterable
+from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any
 
 from ..errors import os_error, refuse
@@ -345,12 +345,12 @@ class SimulatedSocket:
             return True
         return bool(self._error) or (self.endpoint is not None and self.endpoint.writable)
 
-    def watch(self, what: str, callback: Callable[..., object], args: tuple[Any, ...]) -> Watcher:
-        """Call `callback` once a pass for as long as the socket is `readable` or `writable`."""
+    def watch(self, what: str, watcher: Watcher) -> Watcher:
+        """Call `watcher` once a pass for as long as the socket is `readable` or `writable`."""
         self.unwatch(what)
         if self.type == socket.SOCK_DGRAM:
             self.datagrams()
-        watcher = self._watchers[what] = Watcher(callback, args)
+        self._watchers[what] = watcher
         self.wake()
         return watcher
 
@@ -380,10 +380,10 @@ class Watcher:
 
     __slots__ = ("_cancelled", "args", "callback", "context", "scheduled")
 
-    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None) -> None:
         self.callback: Callable[..., object] = callback
         self.args: tuple[Any, ...] = args
-        self.context: contextvars.Context = contextvars.copy_context()
+        self.context: Context = copy_context() if context is None else context
         self.scheduled: bool = False
         self._cancelled = False
 

@@ -174,10 +174,15 @@ module.__file__ = {stable_hash.__file__!r}
 with open(module.__file__) as file:
     exec(compile(file.read(), file.name, "exec"), module.__dict__)
 module.install()
+import site
+site.main()
 from {__name__} import main
 main()
 """
-"""What the fresh interpreter runs. Objects must have stable hashes before anything else is imported."""
+"""What the fresh interpreter runs. Objects must have stable hashes before anything else is imported.
+
+That includes what `.pth` files import, so the interpreter starts without `site`.
+"""
 
 
 def _start(path: Iterable[str]) -> Any:
@@ -185,7 +190,7 @@ def _start(path: Iterable[str]) -> Any:
     environment = {**os.environ, "PYTHONHASHSEED": "0", "TZ": "UTC", "PYTHONUNBUFFERED": "1"}
     environment["PYTHONPATH"] = os.pathsep.join(folder for folder in path if folder)
     warnings = [f"-W{option}" for option in sys.warnoptions]
-    command = [sys.executable, *warnings, "-c", _FIRST_CODE]
+    command = [sys.executable, *warnings, "-S", "-c", _FIRST_CODE]
     with _fixed_addresses():
         return subprocess.Popen(  # noqa: S603
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0

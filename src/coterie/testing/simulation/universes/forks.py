@@ -11,6 +11,7 @@ import signal
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FrameType
@@ -111,7 +112,10 @@ def _fork(scenario: Scenario, request: Request, settings: Settings) -> _Child:
     sys.stderr.flush()
     reading, writing = os.pipe()
     output = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
-    pid = os.fork()
+    with warnings.catch_warnings():
+        # Python warns if there are threads. A universe waits for none, and is killed if it hangs.
+        warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
+        pid = os.fork()
     if pid == 0:
         status = 1
         try:

@@ -7,8 +7,10 @@ other modules are imported, since the hash of an object must not change. So this
 
 import ctypes
 import gc
+import importlib
 import types
 import weakref
+from collections.abc import Callable
 
 __all__ = ["install", "restart"]
 
@@ -56,24 +58,18 @@ def _hash_method(method: types.MethodType) -> int:
 def install() -> None:
     """Hash objects by their number: those of new classes, and functions, methods and futures."""
     attributes = gc.get_referents(object.__dict__)[0]
-    by_address = _pointer(object).value
     attributes["__hash__"] = _hash
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(object))
-    import asyncio
-
-    for kind, function in (
-        (asyncio.Future, _hash),
-        (types.FunctionType, _hash),
-        (types.MethodType, _hash_method),
-    ):
-        if kind is types.MethodType or _pointer(kind).value == by_address:
-            callback = ctypes.PYFUNCTYPE(ctypes.c_ssize_t, ctypes.py_object)(function)
-            _kept.append(callback)
-            _pointer(kind).value = ctypes.cast(callback, ctypes.c_void_p).value
+    _set_hash(types.FunctionType, _hash)
+    _set_hash(types.MethodType, _hash_method)
+    # Only now: asyncio imports modules that use functions as keys.
+    _set_hash(importlib.import_module("asyncio").Future, _hash)
 
 
-def _pointer(kind: type) -> ctypes.c_void_p:
-    return ctypes.c_void_p.from_address(id(kind) + _TP_HASH)
+def _set_hash(kind: type, function: Callable[..., int]) -> None:
+    callback = ctypes.PYFUNCTYPE(ctypes.c_ssize_t, ctypes.py_object)(function)
+    _kept.append(callback)
+    ctypes.c_void_p.from_address(id(kind) + _TP_HASH).value = ctypes.cast(callback, ctypes.c_void_p).value
 
 
 def restart() -> None:
