@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -29,6 +28,7 @@ from ..errors import (
 from ..kernel import checked_function, checked_name
 from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
+from ..ports.annotations import signature_of
 from ..ports.codec import UNENCODABLE
 from ..ports.context import CURRENT, bound, current
 from ..ports.external import TOMBSTONE, GivenHeaders, as_text
@@ -378,7 +378,7 @@ def _checked_retry(retry: object) -> Retry:
 
 def _takes_transaction(handler: Callable[..., object]) -> bool:
     """Return whether a handler's second parameter is for a transaction. Others must have defaults."""
-    signature = inspect.signature(handler)
+    signature = signature_of(handler)
     parameters = signature.parameters.values()
     second = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:2]
     takes = any(each.default is each.empty or "Transaction" in str(each.annotation) for each in second)

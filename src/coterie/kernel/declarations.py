@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from ..errors import InvalidConfiguration
+from ..ports.annotations import signature_of
 from ..ports.codec import EncryptionKeys
 from .operations import Observer
 from .rules import Action, Grant, Role, Rule, Who, allow
@@ -183,7 +184,7 @@ def checked_function(what: str, function: Any, first: str = "", *, allows: bool 
     if not first:
         return
     try:
-        inspect.signature(function).bind_partial(None)
+        signature_of(function).bind_partial(None)
     except TypeError:
         raise InvalidConfiguration(
             f"{what} must take its {first} as the first argument",

@@ -13,6 +13,7 @@ import msgspec
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
+from ..ports.annotations import signature_of
 from ..ports.ranges import Range
 
 __all__ = ["Promise", "TrialDeclarations", "Workload"]
@@ -113,7 +114,7 @@ def _workload(function: Callable[..., Any], *, clients: int, pause_s: float) -> 
             f"the workload {name!r} takes {required} arguments",
             hint="it gets none, or one: the number of the client, from 0",
         )
-    parameters = inspect.signature(function).parameters
+    parameters = signature_of(function).parameters
     return Workload(name=name, function=function, clients=clients, pause_s=pause_s, numbered=bool(parameters))
 
 
@@ -131,7 +132,7 @@ def _name(function: Any) -> str:
 
 
 def _required(function: Callable[..., Any]) -> int:
-    found = inspect.signature(function).parameters.values()
+    found = signature_of(function).parameters.values()
     return sum(
         each.default is each.empty and each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}
         for each in found

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing
 from typing import Any, TypeVar
@@ -11,6 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
+from ...ports.annotations import signature_of
 from ...ports.context import Call, current
 from ..resilience import Balancer, Policy
 from .binding import ServiceBinding
@@ -152,5 +152,5 @@ def _binding(bound: object) -> tuple[ServiceBinding, Call]:
 def _with_signature(function: Any, spec: ServiceSpec, method: MethodSpec) -> Any:
     original = method_of(spec.cls, method.name)
     functools.update_wrapper(function, original)
-    function.__signature__ = inspect.signature(original)
+    function.__signature__ = signature_of(original)
     return function

@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast, overload
 from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations, checked_name
 from ...kernel.rules import Rule, Who
+from ...ports.annotations import signature_of
 from ..resilience import AdaptiveLimitConfig, Balancer, Policy, QueueConfig
 from .client import ClientSpec, make_client
 from .instances import Instances
@@ -210,7 +211,7 @@ def check_class(cls: type[Any], what: str) -> None:
         missing = ", ".join(sorted(cls.__abstractmethods__))
         raise InvalidConfiguration(f"the {what} {cls.__name__} is abstract: it lacks {missing}")
     try:
-        inspect.signature(cls).bind()
+        signature_of(cls).bind()
     except TypeError as error:
         raise InvalidConfiguration(
             f"the {what} {cls.__name__} is made without arguments, and cannot be: {error}",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from functools import partial
@@ -25,6 +24,7 @@ from ...kernel import Control, Execution, Operations, PolicyEvent, PolicyEventKi
 from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry import LATENCY_BUCKETS_S, Family
 from ...kernel.telemetry.logs import logged_as
+from ...ports.annotations import signature_of
 from ...ports.bindings import Bindings
 from ...ports.clock import Clock
 from ...ports.codec import UNREADABLE, Buffer
@@ -66,7 +66,7 @@ class Hosted:
         self, spec: MethodSpec, instance: object, limiters: tuple[Limiter, ...], priority: Priority
     ) -> None:
         function = getattr(instance, spec.name)
-        keyword_only = any(p.kind is p.KEYWORD_ONLY for p in inspect.signature(function).parameters.values())
+        keyword_only = any(p.kind is p.KEYWORD_ONLY for p in signature_of(function).parameters.values())
         names = [parameter.name for parameter in spec.parameters]
         self.spec: MethodSpec = spec
         self.call: Callable[..., Any] = function

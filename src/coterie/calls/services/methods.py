@@ -6,6 +6,7 @@ import inspect
 from typing import Any, TypeVar, get_args, get_origin
 
 from ...errors import InvalidConfiguration
+from ...ports.annotations import with_types
 
 __all__ = ["method_of", "substituted", "typevars_of"]
 
@@ -54,25 +55,16 @@ def _bound(cls: Any, owner: type[Any], known: dict[Any, Any]) -> dict[Any, Any] 
         if not isinstance(origin, type) or not issubclass(origin, owner):
             continue
         names = getattr(origin, "__parameters__", ())
-        types = [_replaced(argument, known) for argument in get_args(base)]
+        types = [with_types(argument, known) for argument in get_args(base)]
         found = _bound(origin, owner, dict(zip(names, types, strict=False)))
         if found is not None:
             return found
     return None
 
 
-def _replaced(hint: Any, typevars: dict[Any, Any]) -> Any:
-    if isinstance(hint, TypeVar):
-        return typevars.get(hint, hint)
-    parameters = getattr(hint, "__parameters__", ())
-    if (isinstance(hint, type) and not get_args(hint)) or not parameters:
-        return hint
-    return hint[tuple(typevars.get(parameter, parameter) for parameter in parameters)]
-
-
 def substituted(hint: Any, typevars: dict[Any, Any], where: str) -> Any:
     """Return a type with its type variables replaced; raise `InvalidConfiguration` if one has no type."""
-    found = _replaced(hint, typevars)
+    found = with_types(hint, typevars)
     left = (found,) if isinstance(found, TypeVar) else getattr(found, "__parameters__", ())
     if left and not isinstance(found, type):
         raise InvalidConfiguration(

@@ -7,7 +7,6 @@ name, and nothing is unpickled.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import traceback
 from collections.abc import Iterator
 from typing import Annotated, Any, get_type_hints
@@ -16,6 +15,7 @@ import msgspec
 
 from ... import errors as _errors
 from ...errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
+from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for, encode_hook
 from ...ports.ranges import Range
 from ...ports.wire import Failure
@@ -196,7 +196,7 @@ def _rebuild(declared: _Declared, failure: Failure) -> Exception | None:
 
 def _accepts(cls: type[Exception], count: int) -> bool:
     try:
-        inspect.signature(cls).bind(*range(count))
+        signature_of(cls).bind(*range(count))
     except (TypeError, ValueError):
         return False
     return True

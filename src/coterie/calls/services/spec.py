@@ -13,6 +13,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
+from ...ports.annotations import signature_of, unaliased
 from ...ports.codec import (
     ENCODER,
     UNENCODABLE,
@@ -356,10 +357,11 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             f"{where} is not `async def`",
             hint="make it async, or rename it with a leading underscore to keep it private",
         )
+    of_class = {each.__name__: each for each in typevars}  # `class Base[T]` does not put T into its module.
     try:
         hints = {
             parameter: substituted(hint, typevars, f"{where}: `{parameter}`")
-            for parameter, hint in get_type_hints(function, include_extras=True).items()
+            for parameter, hint in get_type_hints(function, localns=of_class, include_extras=True).items()
         }
     except NameError as error:
         raise InvalidConfiguration(
@@ -377,7 +379,7 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             hint="take @limit off it; @app.service(limit=...) does not count streams either",
         )
     parameters = _parameters(where, function, hints)
-    returns = _result_type(where, hints.get("return", Any), streaming=streaming)
+    returns = _result_type(where, unaliased(hints.get("return", Any)), streaming=streaming)
     fields = [(p.name, p.type) if p.required else (p.name, p.type, _default(p.default)) for p in parameters]
     try:
         arguments = msgspec.defstruct(f"{service}_{name}", fields, forbid_unknown_fields=True)
@@ -412,7 +414,7 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
 
 
 def _parameters(where: str, function: Any, hints: dict[str, Any]) -> list[ParameterSpec]:
-    declared = list(inspect.signature(function).parameters.values())
+    declared = list(signature_of(function).parameters.values())
     if not declared or declared[0].kind not in {
         inspect.Parameter.POSITIONAL_OR_KEYWORD,
         inspect.Parameter.POSITIONAL_ONLY,

@@ -147,7 +147,10 @@ def type_info(tp: Any) -> inspect.Type:
             pending += get_args(each)
             if isinstance(cls := get_origin(each) or each, type):
                 pending += _field_types(cls)
-    return inspect.type_info(tp)
+    try:
+        return inspect.type_info(tp)
+    except RecursionError:
+        raise TypeError("an alias cannot contain itself; a dataclass can") from None
 
 
 def _choices(tp: Any) -> Iterator[Any]:

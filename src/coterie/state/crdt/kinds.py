@@ -21,6 +21,7 @@ from typing import (
 )
 
 from ...errors import CorruptData, InvalidArgument, InvalidConfiguration
+from ...ports.annotations import unaliased
 from ...ports.codec import (
     UNENCODABLE,
     UNREADABLE,
@@ -352,6 +353,7 @@ def _refuse_lost_changes(kind: Kind[Any], draft: Draft, result: object) -> None:
 
 def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
     """Return the kind of `tp`; raise `InvalidConfiguration` if it is not a complete mergeable type."""
+    tp = unaliased(tp)
     cls: Any = get_origin(tp) or tp
     name = type_name(tp) + (f" (of the field `{'.'.join(paths.names(prefix))}`)" if prefix else "")
     if not isinstance(cls, type) or not issubclass(cls, Mergeable) or cls is Mergeable:

@@ -19,6 +19,7 @@ from ...kernel import checked_function, checked_name
 from ...kernel.rules import Who
 from ...kernel.tenancy import tenant_of, tenant_prefix
 from ...ports import Durability
+from ...ports.annotations import signature_of
 from ...ports.codec import EncryptionKeys, type_name
 from ...ports.ranges import Count, Range, check_known, fields_of
 from ...state.strong import StrongMap
@@ -204,7 +205,7 @@ class _Reference:
 
 
 def _positional(function: Callable[..., Any]) -> Callable[..., Any]:
-    _, *parameters = inspect.signature(function).parameters.values()
+    _, *parameters = signature_of(function).parameters.values()
     if all(each.kind is not each.KEYWORD_ONLY for each in parameters):
         return function
     names = [each.name for each in parameters]

@@ -7,7 +7,6 @@ and runs the function.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from datetime import datetime
@@ -21,6 +20,7 @@ from ...kernel.names import quoted
 from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import Span, entered
+from ...ports.annotations import signature_of
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.context import CURRENT
 from ...ports.store import ABSENT, Batch, Check, Commit, Put, version_of
@@ -80,7 +80,7 @@ class Job:
         self.function: Callable[..., Awaitable[object]] = function
         self.schedule: Schedule = schedule
         self.policy: JobPolicy = policy
-        parameters = len(inspect.signature(function).parameters)
+        parameters = len(signature_of(function).parameters)
         if parameters > 1:
             raise InvalidConfiguration(
                 f"{name} is run on a schedule, so it takes no parameters, or one: the tick; not {parameters}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable, Collection
 from typing import Any, Generic, ParamSpec, TypeVar, get_type_hints
 
@@ -11,6 +10,7 @@ import msgspec
 
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel import checked_function, checked_name
+from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
 from ...ports.ranges import Range
 from .body import Stuck
@@ -52,7 +52,7 @@ class WorkflowDefinition(Generic[P, R]):
         self.patches: tuple[str, ...] = tuple(patches)
         """Changes to the body that apply only to newer runs; see `patched`."""
         self._function = function
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         self._defaults = {each.name: each.default for each in self._signature.parameters.values()}
         self._positional = sum(
             each.kind is each.POSITIONAL_OR_KEYWORD for each in self._signature.parameters.values()

@@ -17,6 +17,7 @@ import msgspec
 from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration
 from ...kernel import Execution, Journal, Owner, SelfRecording, Step, StepRecord
+from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
 from .records import FOREVER_S, UNDO
@@ -361,7 +362,7 @@ def _misfit(function: Any, count: int) -> str:
     if inspect.isroutine(called):
         with suppress(ValueError):  # A C function may have no signature.
             try:
-                inspect.signature(called, follow_wrapped=False).bind(*range(count))
+                signature_of(called, follow_wrapped=False).bind(*range(count))
             except TypeError as error:
                 return str(error)
     return ""

@@ -15,10 +15,8 @@ from coterie.engines.common.steps import Steps
 Start = Callable[[Coroutine[Any, Any, Any]], Any]
 VARIABLE: ContextVar[str] = ContextVar("variable", default="outside")
 
-ways = [
-    "by hand",
-    pytest.param("eagerly", marks=pytest.mark.skipif(sys.version_info < (3, 12), reason="needs Python 3.12")),
-]
+# tests/pythons runs this file on every version.
+ways = ["by hand", "eagerly"] if sys.version_info >= (3, 12) else ["by hand"]
 
 
 @pytest.fixture(params=ways)

@@ -98,7 +98,14 @@ class SimulationLoop(VirtualLoop):
         return found is not None and found.unwatch(what)
 
     async def _accept_connection2(
-        self, factory: Any, conn: SimulatedSocket, extra: Any, tls: Any, server: Any, *more: Any, **options: Any
+        self,
+        factory: Any,
+        conn: SimulatedSocket,
+        extra: Any,
+        tls: Any,
+        server: Any,
+        *more: Any,
+        **options: Any,
     ) -> None:
         """Serve a connection, unless its server was closed since.
 

@@ -380,7 +380,9 @@ class Watcher:
 
     __slots__ = ("_cancelled", "args", "callback", "context", "scheduled")
 
-    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None) -> None:
+    def __init__(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
+    ) -> None:
         self.callback: Callable[..., object] = callback
         self.args: tuple[Any, ...] = args
         self.context: Context = copy_context() if context is None else context

@@ -33,6 +33,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ....errors import InvalidArgument
+from ....ports.annotations import signature_of
 from ..errors import without_simulator
 from ..members import Members
 from ..world import World
@@ -107,7 +108,7 @@ def universe(
     def decorate(test: Test) -> Callable[..., None]:
         if not inspect.iscoroutinefunction(test):
             raise InvalidArgument(f"{test.__name__} must be an `async def` that takes the world")
-        parameters = list(inspect.signature(test).parameters.values())
+        parameters = list(signature_of(test).parameters.values())
         bound = 1 if parameters and parameters[0].name == "self" else 0
         if len(parameters) <= bound:
             raise InvalidArgument(f"{test.__name__} must take the world as its first argument")
