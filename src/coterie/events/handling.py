@@ -103,7 +103,8 @@ class Handler:
         events = execution.events
         if self._sessions is not None:  # Anybody may write the headers of an external topic.
             saved = () if topic.at else (header(each.record, SEEN) for each in events)
-            CURRENT.get().session = self._sessions.start(*saved)
+            with runtime.operations.begin("inherit", self.subscription.name, events):
+                CURRENT.get().session = self._sessions.start(*saved)
         if topic.per_tenant:
             owner = Principal("node", "", topic.tenant_of(events[0].record.key))
             CURRENT.get().metadata = Metadata(principal=owner)

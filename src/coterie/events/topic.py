@@ -198,10 +198,16 @@ class Topic(TopicDefinition[E]):
         if self.encrypt is not None:
             random = self.binding().entropy.secret
             value = self.encrypt.encrypt(value, self._scope(key), key, random, self.tenant_of(key))
-        record = Record(value, key, _merged(own, headers) if headers else (*own.items(),))
+        return self._stamped(Record(value, key, _merged(own, headers) if headers else (*own.items(),)))
+
+    def _stamped(self, record: Record) -> Record:
+        """Return `record` with what the publisher's causal session has seen, if there is such a session."""
         call = CURRENT.get(None)
-        seen = call is not None and call.session is not None and not self.at and call.session.save()
-        return with_header(record, SEEN, seen) if seen else record
+        if call is not None and call.session is not None and not self.at:
+            with self.binding().operations.begin("stamp", self.name) as operation:
+                seen = call.session.save()
+                operation.result = record = with_header(record, SEEN, seen) if seen else record
+        return record
 
     async def read(self, *, start: Start = "latest") -> AsyncIterator[Event[E]]:
         """Yield events as they are published, without a group: every reader gets all of them.

@@ -42,6 +42,8 @@ Kind: TypeAlias = Literal[
     "run",  # a scheduled function runs for one tick; subject: the `Job` and the `Tick`
     "lead",  # the function of a leader runs; subject: the lease
     "publish",  # events are published outside a transaction; subject: the `Publication`
+    "stamp",  # an event gets the context of its publisher's causal session; result: the `Record`
+    "inherit",  # a handler's causal session begins with the contexts of its events; subject: the events
     "handle",  # a handler runs, until its transaction has committed if it has one; subject: the `Delivery`
     "message",  # an actor handles a call, a reminder or a timer, until it is saved; subject: the `Turn`
     "dead_letter",  # a group gives an event up; subject: the `Delivery`

@@ -40,7 +40,7 @@ MUTANTS = {
         ("read-your-writes",), SessionChannel._receive, "context is not None", "False"
     ),
     "reads are forgotten": Mutant(("monotonic-reads",), CausalAccess._run, ADVANCE, f"reads or {ADVANCE}"),
-    "events carry no context": Mutant(GUARANTEES, Topic.outgoing, "if seen else", "if False else", COURIERS),
+    "events carry no context": Mutant(GUARANTEES, Topic._stamped, "if seen else", "if False else", COURIERS),
     "handlers ignore the context": Mutant(GUARANTEES, Handler.enter, "start(*saved)", "start()", COURIERS),
     "nobody waits": Mutant(GUARANTEES, Frontier.has, "return not missing", "return True"),
     "writes do not wait": Mutant(

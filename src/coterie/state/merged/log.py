@@ -25,7 +25,7 @@ from .roster import CAUSAL, describe_log
 from .table import Table, encode_rows, load_rows
 from .uploads import UPLOAD, Upload, read_upload
 
-__all__ = ["CAUSAL", "MAX_DELTA_BYTES", "Change", "Mutator", "ReplicaLog", "encode_delta"]
+__all__ = ["CAUSAL", "MAX_DELTA_BYTES", "Change", "Mutator", "ReplicaLog", "WriteObserver", "encode_delta"]
 
 MAX_DELTA_BYTES = 4 * 1024 * 1024
 _SLICE = 500
@@ -79,6 +79,16 @@ class Backing(Protocol):
     def append(self, name: str, record: bytes, publish: Callable[[], None]) -> asyncio.Future[None]: ...
 
 
+class WriteObserver:
+    """Follows the writes that begin at one copy. The simulator judges the replicas by them."""
+
+    def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
+        """A write goes to the disk. It may arrive there even if `stored` is never called."""
+
+    def stored(self, key: str, dot: Dot, after: Entries) -> None:
+        """The write is durable."""
+
+
 class ReplicaLog:
     """This node's copy of one eventual map, of one partition of a map, or of all causal maps."""
 
@@ -86,6 +96,7 @@ class ReplicaLog:
         self.name: str = name
         self.listeners: list[Callable[[Collection[str]], None]] = []
         """Each is called with the keys that have changed, once the change is durable."""
+        self.observers: list[WriteObserver] = []
         self.on_overlap: Callable[[set[int]], None] = lambda _writers: None
         """Is called when overlapping uploads of these writers cause a search of all keys."""
         self.revision: int = 0
@@ -180,15 +191,19 @@ class ReplicaLog:
         """Change a key durably. Return its entries and the change's dot, or None if nothing has changed."""
         await self._unpaused()
         dot = self._head.next(writer or self.writer)
-        delta, entries = mutate(self.latest(key), dot)
+        delta, entries = mutate(before := self.latest(key), dot)
         if delta is None:
             if key in self._staged:  # The caller relies on what `mutate` has seen.
                 await self.flush()
             return entries, None
         change = Change(key, *dot, encode_delta(delta, key), int(self._storage.now() * 1000))
         revision = self.revision
+        for observer in self.observers:
+            observer.staged(key, dot, before, entries)
         await self._stage(_Applied([change]), {key: entries}, self._storage.on_write)
         self.implied = revision
+        for observer in self.observers:
+            observer.stored(key, dot, entries)
         return entries, dot
 
     async def upload(self, upload: Upload, writer: int = 0) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,11 +12,12 @@ from ....edge.block import EdgeBlock
 from ....edge.disk import subscriptions
 from ....kernel import Block
 from ....state.crdt import Dot, Entries
-from ....state.merged.log import Mutator
+from ....state.merged.log import WriteObserver
 from ....state.merged.maps import MergedMap
 from ....state.strong import StrongMap
 from ..nodes import Watch, load_app, run_edge
 from .broken import Broken
+from .evidence import Noted
 
 if TYPE_CHECKING:
     from .replicas import ReplicaLedger
@@ -62,24 +63,7 @@ class Edges:
     def _attach(self, block: EdgeBlock) -> None:
         self._blocks[socket.gethostname()] = block
         for copy in block.disk.copies.values():
-            vars(copy.log)["write"] = partial(self._write, self._ledger.recorded(copy.log))
-
-    async def _write(
-        self,
-        write: Callable[[str, Mutator], Awaitable[tuple[Entries, Dot | None]]],
-        key: str,
-        mutate: Mutator,
-    ) -> tuple[Entries, Dot | None]:
-        ledger = self._ledger
-        noted = ledger.book.begin(socket.gethostname(), "update", key)
-        entries, dot = await write(key, mutate)
-        if dot is not None:
-            ledger.book.ok(noted, f"{len(entries)} entries")
-            ledger.book.add(noted, ledger.book.merged)
-            recorded = ledger.keys[key].writes[dot]
-            recorded.acknowledged, recorded.quorum = noted, 0  # No centre node has it yet.
-            ledger.checks["writes of edges"] += 1
-        return entries, dot
+            copy.log.observers += [self._ledger, _EdgeWrites(self._ledger)]
 
     async def settle(self) -> None:
         """Wait until each edge has agreed with a centre node, or note that one does not."""
@@ -106,3 +90,22 @@ class Edges:
                 if key.startswith(prefixes) and copy.log.get(key) != centre.storage.log(name).get(key):
                     return f"differs from {status.centre} in {key!r}"
         return ""
+
+
+class _EdgeWrites(WriteObserver):
+    """Counts a write as acknowledged once the edge's own disk has it."""
+
+    def __init__(self, ledger: ReplicaLedger) -> None:
+        self._ledger = ledger
+        self._under_way: dict[Dot, Noted] = {}
+
+    def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
+        self._under_way[dot] = self._ledger.book.begin(socket.gethostname(), "update", key)
+
+    def stored(self, key: str, dot: Dot, after: Entries) -> None:
+        ledger, noted = self._ledger, self._under_way.pop(dot)
+        ledger.book.ok(noted, f"{len(after)} entries")
+        ledger.book.add(noted, ledger.book.merged)
+        recorded = ledger.keys[key].writes[dot]
+        recorded.acknowledged, recorded.quorum = noted, 0  # No centre node has it yet.
+        ledger.checks["writes of edges"] += 1

@@ -5,25 +5,19 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
-from ....events.checkpoints import EventExecution
 from ....events.events import SEEN, header
-from ....events.topic import Topic
 from ....kernel import Block, Kind, Observer, Operation
-from ....kernel.sessions.session import Session, Sessions
 from ....ports.context import CURRENT
 from ....ports.log import Record
 from ....state.crdt import Delta, Dot, Entries, render
 from ....state.merged.access import Access
 from ....state.merged.block import ReplicationBlock
 from ....state.merged.local import State
-from ....state.merged.log import Mutator, ReplicaLog
+from ....state.merged.log import Mutator, WriteObserver
 from ....state.merged.maps import MergedMap
 from ...history import MODELS
 from ...history.operations import show
@@ -41,10 +35,10 @@ __all__ = ["ReplicaLedger"]
 _POLL_S = 0.5
 
 
-class ReplicaLedger(Observer):
+class ReplicaLedger(Observer, WriteObserver):
     """Judges each read as it happens. A method inherits the past of its caller, a handler its publisher's."""
 
-    kinds: frozenset[Kind] = frozenset({"serve"})
+    kinds: frozenset[Kind] = frozenset({"serve", "stamp", "inherit"})
 
     def __init__(self, stage: Stage) -> None:
         self.broken: Broken | None = None
@@ -76,24 +70,14 @@ class ReplicaLedger(Observer):
         bindings = block.runtime.bindings
         for mapping in block.maps.values():
             bindings[Access, mapping] = _RecordedAccess(bindings[Access, mapping], block, self)
-        if (sessions := bindings.get(Sessions)) is not None:
-            vars(sessions)["start"] = partial(self._start_session, sessions)
-            for topic in block.runtime.app.declared(Topic).values():
-                vars(topic)["outgoing"] = partial(self._outgoing, topic)
         if block.storage is not None:
             self._nodes[socket.gethostname()] = block
             for log in block.storage.logs.values():  # Garbage collection writes, too.
-                vars(log)["write"] = self.recorded(log)
+                log.observers.append(self)
 
-    def _write(self, write: Any, key: str, mutate: Mutator, *more: Any, **options: Any) -> Any:
-        def noted(before: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-            delta, entries = mutate(before, dot)
-            if delta is not None:
-                self._writes += 1
-                self.keys[key].add(dot, before, entries, self._writes)
-            return delta, entries
-
-        return write(key, noted, *more, **options)
+    def staged(self, key: str, dot: Dot, before: Entries, after: Entries) -> None:
+        self._writes += 1
+        self.keys[key].add(dot, before, after, self._writes)
 
     def past(self, more: Past | None = None, call: Any = None) -> Past:
         """Add `more` to the past of the session of `call`, by default the current one, and return it."""
@@ -105,25 +89,21 @@ class ReplicaLedger(Observer):
             self._pasts[id(identity)] = identity, (past := past.join(more))
         return past
 
-    def _outgoing(self, topic: Topic[Any], *args: Any, **options: Any) -> Record:
-        record, past = Topic.outgoing(topic, *args, **options), self.past()
-        # Equal events cannot be told apart, so their handlers owe only what all publishers have seen.
-        self._published[_identity(record)] = past.common(self._published.get(_identity(record), past))
-        return record
-
-    def _start_session(self, sessions: Sessions, *saved: str) -> Session:
-        session, call = Sessions.start(sessions, *saved), CURRENT.get(None)
-        if call is not None and call.session is None and isinstance(call.execution, EventExecution):
-            for event in call.execution.events:
-                past = self._published.get(_identity(event.record), Past())
-                self.checks["events in sessions"] += any(past)
-                self.past(past, replace(call, session=session))
-        return session
-
     def began(self, operation: Operation) -> None:
-        if (request := SERVED.get()) is not None and request.served is None:
+        if operation.kind == "serve" and (request := SERVED.get()) is not None and request.served is None:
             request.served = operation.call
             self.past(request.past, operation.call)
+
+    def ended(self, operation: Operation) -> None:
+        if operation.kind == "stamp":
+            identity, past = _identity(operation.result), self.past()
+            # Equal events cannot be told apart, so their handlers owe only what all publishers have seen.
+            self._published[identity] = past.common(self._published.get(identity, past))
+        elif operation.kind == "inherit":
+            for event in operation.subject:
+                past = self._published.get(_identity(event.record), Past())
+                self.checks["events in sessions"] += any(past)
+                self.past(past)
 
     def departed(self) -> tuple[ReplicationBlock, ...]:
         """Return the nodes that are not running."""
@@ -137,10 +117,6 @@ class ReplicaLedger(Observer):
         """Count a check, and keep the first broken promise."""
         self.checks[promise] += 1
         self.broken = self.broken or broken
-
-    def recorded(self, log: ReplicaLog) -> Callable[[str, Mutator], Awaitable[tuple[Entries, Dot | None]]]:
-        """Return `log.write`, with each write added to the history of its key."""
-        return partial(self._write, log.write)
 
     def node(self, host: str) -> ReplicationBlock | None:
         """Return the replicas of a host."""
