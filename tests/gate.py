@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 import pytest
 
-from coterie.testing.lab.binaries import PROGRAMS
+from coterie.testing.lab.registry import PROGRAMS
 
 SERVERS = {*PROGRAMS, "browser"}
 

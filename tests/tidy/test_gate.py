@@ -13,7 +13,7 @@ TESTS = """
 from pathlib import Path
 import pytest
 from coterie.testing.lab import LabError
-from coterie.testing.lab.binaries import find
+from coterie.testing.lab.registry import find
 
 def fails_once(name):
     first = not Path(name).exists()
