@@ -188,7 +188,7 @@ WRONG = [
     (("zzz",), "no such command 'zzz'. There are: run, up,", "coterie --help"),
     (("run",), "TARGET is missing", "coterie run shop.py"),
     (("run", "APP", "--htp", "x"), "no such option '--htp'", "coterie run --help"),
-    (("run", "APP", "--lease-s", "soon"), "'soon' is not a valid float", "coterie run --help"),
+    (("run", "APP", "--lease-s", "soon"), "must be a number, not 'soon'", "between 0.2 and 3600 seconds"),
     (("run", "APP", "--lease-s", "0.1"), "lease_s must be between 0.2 and 3600 seconds", ""),
     (("run", "APP", "--http", "80"), "http must be HOST:PORT, or off, not '80'", "port 0"),
     (("up", "APP", "--nodes", "0"), "0 is not in the range", "coterie up --help"),

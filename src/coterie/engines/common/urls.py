@@ -23,8 +23,6 @@ __all__ = [
     "options_of",
     "servers_of",
     "split_url",
-    "tls_context",
-    "validate_certificates",
     "with_latest_login",
 ]
 
@@ -48,20 +46,29 @@ class ClientConfig:
     cert_file: str = ""
     """The client's certificate, with `key_file`, for servers that ask for one."""
     key_file: str = ""
-    max_waiting: int = 65_536
-    """How many operations may be under way or wait to be sent; more are refused."""
     url: str = field(default="", repr=False, compare=False)
     """What `from_url` was given."""
 
     def __post_init__(self) -> None:
         check_fields(self)
-        validate_certificates(
-            tls=self.tls, ca_file=self.ca_file, cert_file=self.cert_file, key_file=self.key_file
-        )
+        if bool(self.cert_file) != bool(self.key_file):
+            raise InvalidConfiguration("cert_file and key_file belong together: give both or neither")
+        if not self.tls and (self.ca_file or self.cert_file):
+            raise InvalidConfiguration(
+                "the URL names certificates but is without TLS", hint="add an s to its scheme"
+            )
 
     def tls_context(self) -> ssl.SSLContext | None:
         """Return what the client verifies the servers with; None without TLS."""
-        return tls_context(self.ca_file, self.cert_file, self.key_file) if self.tls else None
+        if not self.tls:
+            return None
+        try:
+            context = ssl.create_default_context(cafile=self.ca_file or None)
+            if self.cert_file:
+                context.load_cert_chain(self.cert_file, self.key_file)
+        except (OSError, ssl.SSLError) as error:
+            raise InvalidConfiguration(f"the certificates cannot be read: {error}") from error
+        return context
 
 
 class _Config(Protocol):
@@ -143,24 +150,3 @@ def as_fields(config: type, options: Mapping[str, str]) -> dict[str, Any]:
         arguments[name] = declared.parse(option, text)
         declared.check(option, arguments[name])
     return arguments
-
-
-def validate_certificates(*, tls: bool, ca_file: str, cert_file: str, key_file: str) -> None:
-    """Raise `InvalidConfiguration` for files that a connection cannot use."""
-    if bool(cert_file) != bool(key_file):
-        raise InvalidConfiguration("cert_file and key_file belong together: give both or neither")
-    if not tls and (ca_file or cert_file):
-        raise InvalidConfiguration(
-            "the URL names certificates but is without TLS", hint="add an s to its scheme"
-        )
-
-
-def tls_context(ca_file: str, cert_file: str, key_file: str) -> ssl.SSLContext:
-    """Return a client's context; the machine's authorities verify the server if `ca_file` is empty."""
-    try:
-        context = ssl.create_default_context(cafile=ca_file or None)
-        if cert_file:
-            context.load_cert_chain(cert_file, key_file)
-    except (OSError, ssl.SSLError) as error:
-        raise InvalidConfiguration(f"the certificates cannot be read: {error}") from error
-    return context

@@ -35,6 +35,8 @@ class EtcdConfig(ClientConfig):
     """How long a read waits for one member before it is sent to another."""
     max_in_flight: int = 1024
     """How many calls are sent at a time; others wait."""
+    max_waiting: int = 65_536
+    """How many calls may wait for their answers; more are refused."""
 
     @classmethod
     def from_url(cls, url: str) -> EtcdConfig:

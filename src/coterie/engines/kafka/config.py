@@ -45,6 +45,8 @@ class KafkaConfig(ClientConfig):
     """How a shared consumer group assigns partitions. `broker` is the protocol of KIP-848."""
     operation_timeout_s: float = 15.0
     """How long an operation waits for its result before it fails. A failover takes up to 10 s."""
+    max_waiting: int = 65_536
+    """How many operations may wait to be sent; more are refused."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -39,6 +39,8 @@ class NatsConfig(ClientConfig):
     """How long it may take to connect to one server; then the client tries the next."""
     operation_timeout_s: float = 15.0
     """How long an operation waits for its result before it fails. A failover takes 4 to 10 s."""
+    max_waiting: int = 65_536
+    """How many operations may wait to be sent; more are refused."""
 
     @property
     def server_name(self) -> str:

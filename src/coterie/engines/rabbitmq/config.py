@@ -2,50 +2,38 @@
 
 from __future__ import annotations
 
-import ssl
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 from ...errors import InvalidConfiguration
-from ..common.urls import options_of, split_url, tls_context, validate_certificates
+from ..common.urls import CERTIFICATES, ClientConfig, as_fields, login_of, options_of, servers_of, split_url
 
-__all__ = ["Address", "RabbitConfig"]
+__all__ = ["RabbitConfig"]
 
 _PORTS = {"amqp": 5672, "amqps": 5671}
 _FORM = "a queue is at amqp://host:5672[/virtual-host]/queue; write a / in a name as %2F"
-_FILES = ("ca_file", "cert_file", "key_file")
 
 
-class Address(NamedTuple):
-    """Where a broker listens."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class RabbitConfig:
+@dataclass(frozen=True, kw_only=True)
+class RabbitConfig(ClientConfig):
     """The brokers' addresses, the login, and the client's limits."""
 
-    servers: tuple[Address, ...]
-    user: str
-    password: str = field(repr=False)
-    tls: ssl.SSLContext | None
+    servers: tuple[str, ...]
+    """`host:port` of each broker."""
+    user: str = "guest"
+    password: str = field(default="guest", repr=False)
     virtual_host: str
     queue: str
-    options: Mapping[str, str]
+    exchange: str = ""
+    routing_key: str
+    key_header: str = "key"
     answer_timeout_s: float = 10.0
     """How long a broker may stay silent before the client looks for another one."""
 
     @property
     def server_name(self) -> str:
         """What messages call the brokers: their addresses, without credentials."""
-        return f"RabbitMQ at {','.join(map(str, self.servers))}"
+        return f"RabbitMQ at {','.join(self.servers)}"
 
     @classmethod
     def from_url(cls, url: str) -> RabbitConfig:
@@ -61,28 +49,14 @@ class RabbitConfig:
         queue = path.pop()
         if len(path) > 1 or parts.fragment:
             raise InvalidConfiguration("the URL has too many parts", hint=_FORM)
-        options = options_of(parts, {"exchange", "routing_key", "key_header", *_FILES})
-        files = {name: options.get(name, "") for name in _FILES}
-        tls = parts.scheme == "amqps"
-        validate_certificates(tls=tls, **files)
-        login, _, hosts = parts.netloc.rpartition("@")
-        user, _, password = (login or "guest:guest").partition(":")
+        options = options_of(parts, ("exchange", "routing_key", "key_header", *CERTIFICATES))
+        login = login_of(parts) if parts.username or parts.password else {}
         return cls(
-            servers=tuple(_address(host, _PORTS[parts.scheme]) for host in hosts.split(",")),
-            user=unquote(user),
-            password=unquote(password),
-            tls=tls_context(**files) if tls else None,
+            url=url,
+            servers=servers_of(parts, _PORTS[parts.scheme]),
+            tls=parts.scheme == "amqps",
             virtual_host=path[0] if path else "/",
             queue=queue,
-            options=options,
+            **login,
+            **as_fields(cls, {"routing_key": queue} | options),
         )
-
-
-def _address(text: str, port: int) -> Address:
-    try:
-        parts = urlsplit(f"//{text}")
-        if parts.hostname:
-            return Address(parts.hostname, parts.port or port)
-    except ValueError:
-        pass
-    raise InvalidConfiguration("a broker's address in the URL is missing or invalid", hint=_FORM)

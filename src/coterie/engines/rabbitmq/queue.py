@@ -27,7 +27,7 @@ from ...ports.background import wait_at_most
 from ...ports.entropy import Entropy
 from ...ports.forks import keep_transport_from_children
 from ...ports.queue import Message
-from .config import Address, RabbitConfig
+from .config import RabbitConfig
 from .messages import incoming, outgoing, shortened
 
 __all__ = ["AmqpQueue", "open_topic"]
@@ -46,6 +46,7 @@ class _Link(TransportFactory):
         self.channel: AbstractChannel | None = None
         self.closed: bool = False
         self._config = config
+        self._tls = config.tls_context()
         self._servers = deque(config.servers)
         self._connection: aiormq.Connection | None = None
         self._transport: asyncio.WriteTransport | None = None
@@ -53,7 +54,7 @@ class _Link(TransportFactory):
 
     async def create(self, url: Any, **kwargs: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open the socket for aiormq, so that we can abort it and keep it from forked children."""
-        reader, writer = await asyncio.open_connection(url.host, url.port, ssl=self._config.tls)
+        reader, writer = await asyncio.open_connection(url.host, url.port, ssl=self._tls)
         self._transport = writer.transport
         keep_transport_from_children(writer.transport)
         return reader, writer
@@ -73,7 +74,7 @@ class _Link(TransportFactory):
                     await self._connect(server)
             return self.channel
 
-    async def _connect(self, server: Address) -> None:
+    async def _connect(self, server: str) -> None:
         config = self._config
         user, password, host = (
             quote(each, safe="") for each in (config.user, config.password, config.virtual_host)
@@ -133,9 +134,6 @@ class AmqpQueue:
 
     def __init__(self, config: RabbitConfig) -> None:
         self._config = config
-        self._exchange = config.options.get("exchange", "")
-        self._routing_key = config.options.get("routing_key", config.queue)
-        self._key_header = config.options.get("key_header", "key")
         self._sender, self._receiver = _Link(config), _Link(config)
         self._confirmed: dict[str, None] = {}
         """The ids that got through in failed calls. A retry skips them, or it would refill a full queue."""
@@ -163,12 +161,12 @@ class AmqpQueue:
             self._confirmed.pop(message.id, None)
 
     async def _publish(self, channel: AbstractChannel, message: Message) -> None:
-        by_key = self._exchange and not self._key_header and message.record.key
+        by_key = self._config.exchange and not self._config.key_header and message.record.key
         await channel.basic_publish(
             message.record.value,
-            exchange=self._exchange,
-            routing_key=shortened(by_key or self._routing_key),
-            properties=outgoing(message, self._key_header),
+            exchange=self._config.exchange,
+            routing_key=shortened(by_key or self._config.routing_key),
+            properties=outgoing(message, self._config.key_header),
             mandatory=True,
         )
         if message.id:
@@ -221,7 +219,7 @@ class AmqpQueue:
     async def _delivered(self, delivery: DeliveredMessage) -> None:
         if delivery.channel is self._channel:
             message = incoming(
-                delivery.body, delivery.header.properties, delivery.routing_key or "", self._key_header
+                delivery.body, delivery.header.properties, delivery.routing_key or "", self._config.key_header
             )
             self._arrived.append((delivery.delivery_tag or 0, message))
             self._changed.set()

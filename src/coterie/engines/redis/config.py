@@ -37,6 +37,8 @@ class RedisConfig(ClientConfig):
     """How long an operation waits for its answer before it fails."""
     reconnect_min_s: float = 0.05
     reconnect_max_s: float = 1.0
+    max_waiting: int = 65_536
+    """How many operations may wait for their answers; more are refused."""
     max_kept_changes: int = 4096
     """How many commits the server keeps for watches that lost their connection. After more than that, a watch
     begins again with a snapshot."""

@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 
 from ...errors import InvalidConfiguration
-from ...ports.ranges import Range, Timeout, check_fields
+from ...ports.ranges import Range, Timeout
 from ...ports.tls import Credentials
 from ..common.connection import CallLimits
 
@@ -44,7 +44,7 @@ class WireConfig(CallLimits):
     """How much may wait to be written before the writer waits, and nothing more is read from the peer."""
 
     def __post_init__(self) -> None:
-        check_fields(self)
+        CallLimits.__post_init__(self)
         if self.cluster_key and len(self.cluster_key) < 16:
             raise InvalidConfiguration("cluster_key must have at least 16 characters")
 

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from coterie.engines.common.urls import options_of, split_url, tls_context, validate_certificates
+from coterie.engines.common.urls import ClientConfig, options_of, split_url
 from coterie.errors import InvalidConfiguration
 from coterie.node import open_engine
 from coterie.ports.engine import mask_url
@@ -23,13 +23,13 @@ def test_options_are_read_and_unknown_ones_refused() -> None:
 
 
 def test_certificates_that_cannot_be_used_are_refused() -> None:
-    validate_certificates(tls=True, ca_file="ca", cert_file="cert", key_file="key")
+    ClientConfig(tls=True, ca_file="ca", cert_file="cert", key_file="key")
     with pytest.raises(InvalidConfiguration, match="belong together"):
-        validate_certificates(tls=True, ca_file="", cert_file="cert", key_file="")
+        ClientConfig(tls=True, cert_file="cert")
     with pytest.raises(InvalidConfiguration, match="without TLS"):
-        validate_certificates(tls=False, ca_file="ca", cert_file="", key_file="")
+        ClientConfig(ca_file="ca")
     with pytest.raises(InvalidConfiguration, match="cannot be read"):
-        tls_context("/nowhere/ca.pem", "", "")
+        ClientConfig(tls=True, ca_file="/nowhere/ca.pem").tls_context()
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "nats", "redis", "etcd", "kafka", "sqlite"])

@@ -19,13 +19,13 @@ def test_a_url_names_brokers_login_virtual_host_and_queue() -> None:
     assert (config.user, config.password, config.virtual_host, config.queue) == ("ada", "p@ss", "shop", "a/b")
     assert "p@ss" not in repr(config)
     config = RabbitConfig.from_url("amqp://one/jobs")
-    assert (config.servers, config.user, config.virtual_host) == ((("one", 5672),), "guest", "/")
+    assert (config.servers, config.user, config.virtual_host) == (("one:5672",), "guest", "/")
 
 
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("amqp:///jobs", "address"),
+        ("amqp:///jobs", "names no server"),
         ("amqp://one:port/jobs", "address"),
         ("amqp://one/a/b/c", "too many parts"),
         ("amqp://one/jobs?prefix=a", "unknown option"),
