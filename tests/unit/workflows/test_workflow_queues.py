@@ -257,7 +257,7 @@ async def test_a_run_that_is_retried_waits_for_a_place_again() -> None:
     ("options", "told"),
     [
         ({"concurrency": 0}, "between 1 and 10,000 runs at once, not 0"),
-        ({"per_key": 0}, "per_key is how many"),
+        ({"per_key": 0}, "per_key of the queue"),
         ({"concurrency": 1.5}, "not 1.5"),
         ({"per_s": 0}, "per_s of the queue .* starts per second"),
     ],

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar, overload
+from typing import Annotated, Any, Generic, TypeVar, overload
 
 from ...kernel.reading import follow
 from ...ports.context import current
@@ -17,10 +17,7 @@ from ...ports.ranges import Count, Range, check_fields
 from ...ports.store import Batch, Entry, version_of
 from .catalog import Catalog
 from .deadlines import deadline_of
-from .maps import MapBinding
-
-if TYPE_CHECKING:
-    from .maps import StrongMap
+from .maps import MapBinding, StrongMap
 
 __all__ = ["MapCache"]
 
