@@ -33,7 +33,8 @@ from coterie import (
     Unavailable,
 )
 from coterie.security.rekey import _Rekeying
-from coterie.state.strong import index_records, maintenance, writes
+from coterie.state.strong import batches as maintenance
+from coterie.state.strong import index_records, writes
 from coterie.state.strong.caches import _Contents
 from coterie.state.strong.counters import StrongCounter
 from coterie.state.strong.expiry import ClusterClock, Expiry

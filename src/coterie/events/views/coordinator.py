@@ -24,7 +24,7 @@ from ...kernel.membership import MembershipBlock
 from ...kernel.partitions.groups import Unit
 from ...ports.context import CURRENT, Call
 from ...state.strong import StrongMap, Transaction, Transactional
-from ...state.strong.maintenance import in_batches
+from ...state.strong.batches import in_batches
 from ..keys import RELAY, Keys
 from ..progress import read_cursor
 from ..topic import Subscription

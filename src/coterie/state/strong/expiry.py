@@ -24,9 +24,9 @@ from ...errors import Conflict, CoterieError, Outcome, Unavailable
 from ...kernel import Attempts, ask
 from ...kernel.membership import Member
 from ...ports.store import Commit, Entry, Put
+from .batches import concurrently, in_batches, maintain, read_many
 from .deadlines import deadline_of, with_deadline
 from .fencing import unapplied
-from .maintenance import concurrently, in_batches, maintain, read_many
 from .maps import MapBinding
 from .terms import pointer, target
 from .transactions import Transaction, Write

@@ -19,10 +19,10 @@ from ...kernel.membership import Member
 from ...kernel.reading import read_all
 from ...ports.codec import record_decoder
 from ...ports.store import Commit, Put
+from .batches import read_checked
 from .fencing import unapplied
 from .index_records import IndexKeys
 from .layout import INDEX, UNIQUE, Tags
-from .maintenance import read_checked
 from .maps import MapBinding
 from .transactions import Transaction
 

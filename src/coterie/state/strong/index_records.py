@@ -28,9 +28,9 @@ from ...ports.background import backoff_s
 from ...ports.codec import record_decoder
 from ...ports.codec.encryption import MissingKey
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
+from .batches import concurrently, in_batches, read_checked, read_many
 from .fencing import unapplied
 from .layout import INDEX
-from .maintenance import concurrently, in_batches, read_checked, read_many
 from .maps import MapBinding
 from .terms import pointer, shortened, target
 from .transactions import Transaction

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from ...errors import CorruptData, InvalidArgument, InvalidConfiguration, Unsupported
 from ...kernel.declarations import checked_name
 from ...ports.context import current
-from ..values import Item
 from . import terms
 from .catalog import Catalog
 from .index_records import IndexRecords
+from .values import Item
 
 if TYPE_CHECKING:
     from .maps import StrongMap

@@ -19,10 +19,10 @@ from ...ports.context import CURRENT, bound, current, note_failure
 from ...ports.entropy import Entropy
 from ...ports.guarantees import Consistency, Durability
 from ...ports.store import ABSENT, Batch, Change, Check, Commit, Entry, Put, Store, version_of
-from ..values import Item, MapValues
 from .catalog import Catalog
 from .deadlines import MARKER, check_ttl, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, commit_step
+from .values import Item, MapValues
 
 if TYPE_CHECKING:
     from .caches import MapCache

@@ -41,11 +41,11 @@ from ...ports.entropy import Entropy
 from ...ports.external import GivenHeaders
 from ...ports.participant import Branch, SqlConnection
 from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
-from ..values import Item
+from .batches import maintain
 from .deadlines import check_ttl, deadline_of
 from .fencing import Fencing, all_of, commit_fenced, unapplied
-from .maintenance import maintain
 from .two_phase import Coordinator, Database, Decision
+from .values import Item
 
 if TYPE_CHECKING:
     from .counters import StrongCounter

@@ -13,8 +13,8 @@ from ...errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge
 from ...kernel import Attempts, Step, current_step
 from ...ports.context import current
 from ...ports.store import Entry, version_of
+from .batches import in_batches, read_many
 from .fencing import Fencing
-from .maintenance import in_batches, read_many
 from .transactions import Transaction, Write
 
 if TYPE_CHECKING:

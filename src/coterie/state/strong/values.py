@@ -8,14 +8,14 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from ..errors import CorruptData, InvalidArgument
-from ..kernel.tenancy import Budgets, tenant_of
-from ..ports.codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
-from ..ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
-from ..ports.context import current
-from ..ports.entropy import Entropy
-from ..ports.store import Entry
-from .strong.deadlines import deadline_of, without_deadline
+from ...errors import CorruptData, InvalidArgument
+from ...kernel.tenancy import Budgets, tenant_of
+from ...ports.codec import UNENCODABLE, UNREADABLE, Codec, UnknownFields, codec_for, type_name
+from ...ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
+from ...ports.context import current
+from ...ports.entropy import Entropy
+from ...ports.store import Entry
+from .deadlines import deadline_of, without_deadline
 
 __all__ = ["Item", "MapValues"]
 
