@@ -59,7 +59,7 @@ def load_app(engine: StandIn, app: App | str) -> App:
     """Return the copy of the app that belongs to the calling host."""
     if not isinstance(app, str):
         return _without_brokers(app)
-    process = engine.world.loop.scope.environment
+    process = engine.world.loop.environment
     if not isinstance(process, Process):
         raise InvalidArgument("an app is loaded by code that runs on a host")
     found: App = engine.world.modules.find(process.host, app if ":" in app else f"{app}:app")

@@ -29,6 +29,7 @@ from .faults import CLASSES, Injected, Plan, Storm, swarm
 from .host.install import installed
 from .host.modules import PrivateModules
 from .host.process import Host, Main, Process, State, freeze
+from .loop.scope import Scope
 from .loop.tasks import pending_tasks
 from .members import Members
 from .network.fabric import Fabric
@@ -65,7 +66,7 @@ class World:
         self.loop.end_s = max_time_s
         self.network: Fabric = self.loop.fabric
         self.hosts: dict[str, Host] = {}
-        self.modules: PrivateModules = PrivateModules(private, lambda: self.loop.scope.environment)
+        self.modules: PrivateModules = PrivateModules(private, lambda: self.loop.environment)
         self.engine_faults: dict[str, Callable[[Stream], Injected | None]] = {}
         """Faults of the class `engine`, by the name of the engine."""
         self.members: Members | None = None
@@ -221,9 +222,9 @@ class World:
         for process in self.host(name).running:
             await asyncio.shield(process.ended)
 
-    def _exited(self, scope: Any, error: BaseException) -> None:
+    def _exited(self, scope: Scope, error: BaseException) -> None:
         """A process called `sys.exit`."""
-        process = scope.environment
+        process = self.loop.environments[scope]
         if isinstance(process, Process):
             if not isinstance(error, SystemExit) or error.code not in {0, None}:
                 process.error = error

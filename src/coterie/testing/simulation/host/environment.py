@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple
 
-if TYPE_CHECKING:
-    from ..loop.loop import VirtualLoop
-    from ..network.loop import SimulationLoop
-    from .files import Files
+from ..loop.loop import VirtualLoop
+from ..network.sockets import Descriptors
+from ..network.stack import Stack
+from .files import Files
 
 __all__ = ["EPOCH_S", "Environment", "HostClock", "Stretch"]
 
@@ -101,13 +101,18 @@ class Environment:
     The code of the world has one as well; its files are the real ones.
     """
 
-    def __init__(self, loop: SimulationLoop, name: str, number: int) -> None:
-        self.loop = loop
-        self.hostname = name
+    def __init__(self, descriptors: Descriptors, stack: Stack, name: str, number: int) -> None:
+        self.descriptors = descriptors
+        self.fabric = descriptors.fabric
+        self.stack = stack
+        self.loop = stack.loop
+        self.hostname = stack.name
         self.pid: int = 1000 + number
-        self.clock: HostClock = HostClock(loop)
+        self.clock: HostClock = HostClock(self.loop)
         self.files: Files | None = None
-        self.random: random.Random = random.Random(loop.tape.stream(f"entropy/{name}").seed())  # noqa: S311 - repeatable is the point
+        self.signals: dict[int, Any] = {}
+        """What handles each signal: a function, or a callback of the loop with its arguments."""
+        self.random: random.Random = random.Random(self.fabric.tape.stream(f"entropy/{name}").seed())  # noqa: S311 - repeatable is the point
 
     def entropy(self, size: int) -> bytes:
         """Return `size` bytes: what the machine's `urandom` gives."""

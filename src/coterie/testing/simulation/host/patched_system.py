@@ -15,7 +15,7 @@ import sys
 from typing import Any
 
 from ..errors import refuse
-from ..loop.handles import SimulatedTask
+from ..loop.scope import SimulatedTask
 from ..network.names import lookup_now
 from ..network.sockets import SimulatedSocket
 from .environment import Environment
@@ -96,11 +96,11 @@ def _getaddrinfo(  # noqa: PLR0917 - the order of its parameters
     proto: int = 0,
     flags: int = 0,
 ) -> Any:
-    return lookup_now(here.loop.fabric, here.loop.stack, host, port, family=family, kind=type, flags=flags)
+    return lookup_now(here.fabric, here.stack, host, port, family=family, kind=type, flags=flags)
 
 
 def _getnameinfo(here: Environment, _original: Any, address: Any, flags: int) -> tuple[str, str]:
-    name = address[0] if flags & socket.NI_NUMERICHOST else here.loop.fabric.name_of(address[0])
+    name = address[0] if flags & socket.NI_NUMERICHOST else here.fabric.name_of(address[0])
     return name, str(address[1])
 
 
@@ -109,7 +109,7 @@ _NETWORK: dict[str, Answer] = {
     "getfqdn": lambda here, _original, name="": name or here.hostname,
     "getaddrinfo": _getaddrinfo,
     "getnameinfo": _getnameinfo,
-    "gethostbyname": lambda here, _original, name: here.loop.fabric.resolve(here.loop.stack, name)[0],
+    "gethostbyname": lambda here, _original, name: here.fabric.resolve(here.stack, name)[0],
     "socketpair": refused("a socket pair", "use a server on the host itself"),
 }
 
@@ -125,7 +125,7 @@ def _new_socket(
         raise refuse("a socket of a real descriptor", "make the socket anew")
     family = socket.AF_INET if family == -1 else family
     kind = socket.SOCK_STREAM if type == -1 else type
-    return SimulatedSocket(here.loop, here.loop.stack, family, kind, max(0, proto))
+    return SimulatedSocket(here.descriptors, here.stack, family, kind, max(0, proto))
 
 
 def _sqlite(here: Environment, original: Any, database: Any, *args: Any, **options: Any) -> Any:

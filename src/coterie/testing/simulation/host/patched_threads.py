@@ -14,14 +14,12 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from importlib.machinery import ModuleSpec, PathFinder
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import refuse
+from ..loop.loop import VirtualLoop
 from .environment import Environment
 from .patches import Patches, refused
-
-if TYPE_CHECKING:
-    from ..network.loop import SimulationLoop
 
 __all__ = ["patch"]
 
@@ -75,7 +73,7 @@ def _start(here: Environment, original: Any, thread: Any) -> None:
 class _Jobs:
     """Takes the place of the queue of a worker thread of anyio, and lets the loop run each job."""
 
-    def __init__(self, loop: SimulationLoop, thread: Any) -> None:
+    def __init__(self, loop: VirtualLoop, thread: Any) -> None:
         self._loop = loop
         self._thread = thread
         self._waiting: list[Any] = []

@@ -33,7 +33,7 @@ def current_environment() -> Environment | None:
     loop = asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
     if type(loop) is not SimulationLoop:
         return None
-    return loop.scope.environment
+    return loop.environment
 
 
 @contextmanager

@@ -10,8 +10,7 @@ from collections.abc import Callable, Coroutine
 from types import ModuleType
 from typing import Any
 
-from ..loop.handles import Handle, TimerHandle
-from ..loop.scope import SCOPE, Scope, drop, hold, leak
+from ..loop.scope import SCOPE, Handle, Scope, TimerHandle, drop, hold, leak
 from ..loop.tasks import pending_tasks
 from ..network.loop import SimulationLoop
 from ..network.stack import Stack
@@ -48,8 +47,7 @@ class Process(Environment):
     """
 
     def __init__(self, host: Host, number: int, main: Main, args: tuple[Any, ...]) -> None:
-        super().__init__(host.loop, f"{host.name}/{number}", number)
-        self.hostname: str = host.name
+        super().__init__(host.loop.descriptors, host.stack, f"{host.name}/{number}", number)
         self.clock: HostClock = host.clock
         self.files: Files | None = Files(host.disk, host.clock.wall)
         self.host = host
@@ -58,10 +56,8 @@ class Process(Environment):
         self.state: State = State.RUNNING
         self.error: BaseException | None = None
         """What the main coroutine raised."""
-        self.scope: Scope = Scope(host.name, self)
-        self.scope.stack = host.stack
-        self.signals: dict[int, Any] = {}
-        """What handles each signal: a function, or a callback of the loop with its arguments."""
+        self.scope: Scope = Scope(host.name)
+        host.loop.environments[self.scope] = self
         self.ended: asyncio.Future[None] = host.loop.create_future()
         self._step_s = 0.0
         self._stepping = False

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import logging
 import selectors
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
@@ -27,9 +28,8 @@ from typing import Any, TypeVar, TypeVarTuple
 from ..errors import BudgetExhausted, Deadlock, Refused
 from ..tape import Stream
 from ..trace import Trace
-from .handles import ARGS, CALLBACK, CONTEXT, ORDER, Handle, SimulatedTask, TimerHandle
-from .scope import SCOPE, Scope
-from .tasks import describe_waiting, report
+from .scope import ARGS, CALLBACK, CONTEXT, ORDER, SCOPE, Handle, Scope, SimulatedTask, TimerHandle
+from .tasks import describe_waiting
 
 __all__ = ["PASS_S", "VirtualLoop"]
 
@@ -39,6 +39,7 @@ Ts = TypeVarTuple("Ts")
 PASS_S = 10e-6
 """The virtual seconds that one pass over the ready callbacks takes."""
 
+_log = logging.getLogger("coterie.testing.simulation")
 _current_context = contextvars.copy_context
 
 
@@ -345,10 +346,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         try:
             handler(self, context)
         except Exception as error:  # noqa: BLE001 - a handler's fault is reported like any other
-            report(self, {"message": "Unhandled error in exception handler", "exception": error})
+            self.default_exception_handler(
+                {"message": "Unhandled error in exception handler", "exception": error}
+            )
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        report(self, context)
+        """Keep an exception that nobody caught, and log it as asyncio does."""
+        self.unhandled.append({**context, "scope": self.scope.name, "time_s": self._now})
+        message = context.get("message") or "Unhandled exception in event loop"
+        _log.error("%s: %s", self.scope.name, message, exc_info=context.get("exception"))
 
     def set_exception_handler(self, handler: Any) -> None:
         self._handlers[self.scope] = handler

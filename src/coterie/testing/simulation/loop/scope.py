@@ -1,19 +1,33 @@
-"""Scopes say which process a callback belongs to: each process of a host has one, and so has the world."""
+"""Scopes, and the handles and tasks that run in them.
+
+A scope says which process a callback belongs to: each process of a host has one, and so has the world.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import Any, TypeVar
 
-if TYPE_CHECKING:
-    from ..host.environment import Environment
-    from ..network.stack import Stack
-    from .handles import Handle
+__all__ = [
+    "ARGS",
+    "CALLBACK",
+    "CONTEXT",
+    "ORDER",
+    "SCOPE",
+    "Handle",
+    "Scope",
+    "SimulatedTask",
+    "TimerHandle",
+    "drop",
+    "hold",
+    "leak",
+]
 
-__all__ = ["SCOPE", "Scope", "drop", "hold", "leak"]
+T = TypeVar("T")
 
 SCOPE: ContextVar[Scope] = ContextVar("coterie_scope")
 """The scope that a context belongs to. Tasks carry it with them."""
@@ -25,14 +39,10 @@ class Scope:
     While `gate` is set, the loop passes callbacks to it instead of running them.
     """
 
-    __slots__ = ("backlog", "environment", "gate", "name", "stack")
+    __slots__ = ("backlog", "gate", "name")
 
-    def __init__(self, name: str, environment: Environment | None = None) -> None:
+    def __init__(self, name: str) -> None:
         self.name: str = name
-        self.environment: Environment | None = environment
-        """What its code sees of a machine; for a process of a host, the `Process`."""
-        self.stack: Stack | None = None
-        """The network stack that its code uses."""
         self.gate: Callable[[Scope, Handle], None] | None = None
         self.backlog: deque[Handle] = deque()
 
@@ -52,3 +62,78 @@ def hold(scope: Scope, handle: Handle) -> None:
 def leak(thing: object) -> None:
     """Never free `thing`: a coroutine that is freed runs its `finally` blocks, and a killed one must not."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+
+
+# Where the parts of a handle lie.
+WHEN, ORDER, CALLBACK, ARGS, CONTEXT, SCOPE_OF, LOOP = range(7)
+
+
+class Handle(list[Any]):
+    """A callback that will run in the scope (the host's process) that scheduled it.
+
+    A list in disguise: `[when_s, order, callback, args, context, scope]`. Made of a list display it
+    costs half of an object with attributes, there are several for each event, and timers compare
+    in C, by time and then by order. `order` counts up over all handles of a loop and names this one
+    in the trace; `callback` is None once it is cancelled.
+    """
+
+    __slots__ = ("__weakref__",)
+
+    # As with asyncio's own, each is only itself. (Two with the same order do not exist.)
+    __hash__ = object.__hash__  # type: ignore[assignment]
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self[CALLBACK]!r} in {self[SCOPE_OF].name}>"
+
+    @property
+    def scope(self) -> Scope:
+        scope: Scope = self[SCOPE_OF]
+        return scope
+
+    def cancel(self) -> None:
+        """Never run it. Idempotent."""
+        self[CALLBACK] = None
+        self[ARGS] = ()
+
+    def cancelled(self) -> bool:
+        return self[CALLBACK] is None
+
+
+class TimerHandle(Handle):
+    """A callback that runs at a time of the loop's clock; it holds its loop as well."""
+
+    __slots__ = ()
+
+    def when(self) -> float:
+        when_s: float = self[WHEN]
+        return when_s
+
+    def cancel(self) -> None:
+        if self[CALLBACK] is not None:
+            self[CALLBACK] = None
+            self[ARGS] = ()
+            self[LOOP].timer_cancelled()
+
+
+class SimulatedTask(asyncio.Task[T]):
+    """A task that knows the scope it runs in, and hashes by the order of first use.
+
+    So a set of tasks, as `asyncio.wait` returns, iterates the same in every run. Futures are
+    asyncio's own: those it awaits by a quicker path, and they are seldom put into sets.
+    """
+
+    __slots__ = ("_order", "scope")
+
+    _order: int
+
+    def __init__(self, coro: Any, scope: Scope, **options: Any) -> None:
+        self.scope = scope  # First, since an eager task takes its first step while it is made.
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        try:
+            order = self._order
+        except AttributeError:
+            loop: Any = self.get_loop()
+            order = self._order = loop.next_order()
+        return order

@@ -1,33 +1,19 @@
-"""What the loop reports: exceptions that nobody caught, and tasks that still wait."""
+"""The tasks that still wait, and where."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import is_of_program
 
-if TYPE_CHECKING:
-    from .loop import VirtualLoop
-
-__all__ = ["describe_task", "describe_waiting", "pending_tasks", "report"]
-
-_log = logging.getLogger("coterie.testing.simulation")
+__all__ = ["describe_task", "describe_waiting", "pending_tasks"]
 
 # The original, because on hosts `asyncio.all_tasks` returns only the tasks of the host.
 _all_tasks = asyncio.all_tasks
 
 
-def report(loop: VirtualLoop, context: dict[str, Any]) -> None:
-    """Keep an exception that nobody caught, and log it as asyncio does."""
-    loop.unhandled.append({**context, "scope": loop.scope.name, "time_s": loop.time()})
-    message = context.get("message") or "Unhandled exception in event loop"
-    error = context.get("exception")
-    _log.error("%s: %s", loop.scope.name, message, exc_info=error if error is not None else False)
-
-
-def pending_tasks(loop: VirtualLoop) -> list[asyncio.Task[Any]]:
+def pending_tasks(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
     """Return the tasks that have not ended, in an order that is the same in every run."""
     return sorted(_all_tasks(loop), key=hash)
 
@@ -52,7 +38,7 @@ def _waits_at(coroutine: Any) -> str:
     return where
 
 
-def describe_waiting(loop: VirtualLoop) -> str:
+def describe_waiting(loop: asyncio.AbstractEventLoop) -> str:
     """Return a line for each task that waits and is not frozen."""
     lines = [
         describe_task(task)

@@ -6,6 +6,7 @@ import errno
 from collections.abc import Callable
 
 from ..errors import os_error
+from .fabric import Fabric
 from .links import Link
 from .stack import Stack
 from .tcp import Endpoint, Listener
@@ -21,6 +22,7 @@ class Dialing:
 
     def __init__(
         self,
+        fabric: Fabric,
         source: Stack,
         tell: Callable[[Endpoint | OSError], object],
         address: str = "",
@@ -29,13 +31,14 @@ class Dialing:
         path: str = "",
         local: tuple[str, int] | None = None,
     ) -> None:
+        self._fabric = fabric
         self._source = source
         self._tell = tell
         self._address = address
         self._port = port
         self._path = path
         self._local = local
-        self._loop = source.fabric.loop
+        self._loop = fabric.loop
         self._boot = source.boots
         self._waits = iter(SYN_RETRIES_S)
         self._over = False
@@ -54,11 +57,10 @@ class Dialing:
         """Send a SYN, and another one later if there is no answer."""
         if self._over or self._boot != self._source.boots or not self._source.up:
             return
-        fabric = self._source.fabric
-        target = self._source if self._path else fabric.locate(self._source, self._address)
+        target = self._source if self._path else self._fabric.locate(self._source, self._address)
         now = self._loop.time()
         if target is not None:
-            link = fabric.link(self._source, target)
+            link = self._fabric.link(self._source, target)
             if not link.cut and target.up:
                 self._loop.call_in_world(link.segment(now, 0), self._arrive, target)
                 return
@@ -74,8 +76,8 @@ class Dialing:
     def _arrive(self, target: Stack) -> None:
         """The SYN has arrived. The target accepts, refuses, or does not answer."""
         now = self._loop.time()
-        back = self._source.fabric.link(target, self._source)
-        if not target.up or back.cut or self._source.fabric.link(self._source, target).cut:
+        back = self._fabric.link(target, self._source)
+        if not target.up or back.cut or self._fabric.link(self._source, target).cut:
             self._again(now)
             return
         at = self._address, self._port
@@ -91,7 +93,6 @@ class Dialing:
         self._loop.call_in_world(back.control(now), self._established, client, server, listener)
 
     def _pair(self, target: Stack, listener: Listener, back: Link) -> tuple[Endpoint, Endpoint]:
-        fabric = self._source.fabric
         there: tuple[str, int] | str
         here: tuple[str, int] | str
         if self._path:
@@ -99,7 +100,7 @@ class Dialing:
         else:
             here = self._local or (self._source.local_address(self._address), self._source.free_port())
             there = (target.local_address(self._address), listener.port)
-        client = Endpoint(self._source, fabric.link(self._source, target), here, there)
+        client = Endpoint(self._source, self._fabric.link(self._source, target), here, there)
         server = Endpoint(target, back, there, here)
         client.peer, server.peer = server, client
         return client, server

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Address
 
 from ....errors import InvalidArgument
+from ..errors import os_error
 from ..loop.loop import VirtualLoop
 from ..tape import Tape
 from .links import LOOPBACK, PERFECT, Conditions, Cut, Disturbance, Link
 from .stack import Stack
+from .udp import MAX_DATAGRAM, Port
 
 __all__ = ["Fabric"]
 
@@ -35,12 +38,11 @@ class Fabric:
         self._cuts: list[Cut] = []
         self._disturbances: list[Disturbance] = []
         self.world: Stack = self.attach(loop.world.name, 0)
-        loop.world.stack = self.world
 
     def attach(self, name: str, number: int) -> Stack:
         """Give a new host a network stack. Its address is 10.0.0.0 plus its number, from 1."""
         address = str(IPv4Address("10.0.0.0") + (number or 0xFFFE))
-        stack = Stack(self, name, address)
+        stack = Stack(self.loop, name, address)
         self._stacks[name] = self._by_address[address] = stack
         return stack
 
@@ -106,6 +108,47 @@ class Fabric:
     @property
     def cuts(self) -> tuple[Cut, ...]:
         return tuple(self._cuts)
+
+    # Datagrams.
+
+    def send_datagram(self, sender: Stack, port: Port, data: bytes, remote: tuple[str, int] | None) -> None:
+        """Send `data` to `remote`, or to the peer; it may be lost. Raises `OSError` as `sendto` does."""
+        target = remote or port.remote
+        if target is None:
+            raise os_error(errno.EDESTADDRREQ)
+        if len(data) > MAX_DATAGRAM:
+            raise os_error(errno.EMSGSIZE)
+        loop, now = self.loop, self.loop.time()
+        loop.trace.mix_bytes(data)
+        receiver = self.locate(sender, target[0])
+        if receiver is None:
+            return
+        source = (sender.local_address(target[0]), port.local[1])
+        link = self.link(sender, receiver)
+
+        def arrive() -> None:
+            if not receiver.up or link.cut:
+                return
+            if (found := receiver.port_at(*target, source[1])) is not None:
+                found.take(data, source)
+            elif not (back := self.link(receiver, sender)).cut:
+                loop.call_in_world(back.control(loop.time()), port.unreachable, target)
+
+        arrivals = link.datagram(now, len(data))
+        for arrival in arrivals:
+            loop.call_in_world(arrival, arrive)
+        if loop.trace.recording:
+            detail = {
+                "to": receiver.name,
+                "protocol": "udp",
+                "size": len(data),
+                "local": source,
+                "remote": target,
+            }
+            for arrival in arrivals:
+                loop.trace.note(now, sender.name, "packet", arrive_s=arrival, **detail)
+            if not arrivals:
+                loop.trace.note(now, sender.name, "lost", **detail)
 
     # Names and addresses.
 

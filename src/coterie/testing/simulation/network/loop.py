@@ -14,12 +14,11 @@ from typing import Any, TypeVar, TypeVarTuple
 from ..errors import refuse
 from ..host.environment import Environment
 from ..loop.loop import VirtualLoop
-from ..loop.scope import leak
+from ..loop.scope import Scope, leak
 from ..tape import Tape
 from .fabric import Fabric
 from .names import lookup
-from .sockets import SimulatedSocket, Watcher
-from .stack import Stack
+from .sockets import Descriptors, SimulatedSocket, Watcher
 
 __all__ = ["SimulationLoop"]
 
@@ -39,9 +38,10 @@ class SimulationLoop(VirtualLoop):
         super().__init__(**options)
         self.tape = tape
         self.fabric: Fabric = Fabric(self, tape)
-        self.world.environment = Environment(self, "world", 0)
-        self.sockets: dict[int, SimulatedSocket] = {}
-        """Every open socket by its descriptor."""
+        self.descriptors: Descriptors = Descriptors(self.fabric)
+        self.environments: dict[Scope, Environment] = {
+            self.world: Environment(self.descriptors, self.fabric.world, "world", 0)
+        }
         # asyncio holds transports weakly, and warns when one is collected that nobody has closed. Those of
         # a killed process are never closed, so they are not to be collected either.
         self._transports = {}
@@ -51,9 +51,9 @@ class SimulationLoop(VirtualLoop):
         super().close()
 
     @property
-    def stack(self) -> Stack:
-        """The network stack of the host whose code runs now."""
-        return self.scope.stack or self.fabric.world
+    def environment(self) -> Environment:
+        """That of the code which runs now: a `Process`, or the world's."""
+        return self.environments[self.scope]
 
     async def getaddrinfo(
         self,
@@ -65,7 +65,9 @@ class SimulationLoop(VirtualLoop):
         proto: int = 0,
         flags: int = 0,
     ) -> list[Any]:
-        return await lookup(self.fabric, self.stack, host, port, family=family, kind=type, flags=flags)
+        return await lookup(
+            self.fabric, self.environment.stack, host, port, family=family, kind=type, flags=flags
+        )
 
     # Watching sockets: all that asyncio does with them comes to these four.
 
@@ -87,14 +89,14 @@ class SimulationLoop(VirtualLoop):
 
     def _socket(self, fd: Any) -> SimulatedSocket:
         try:
-            return self.sockets[fd if isinstance(fd, int) else fd.fileno()]
+            return self.descriptors.open[fd if isinstance(fd, int) else fd.fileno()]
         except KeyError:
             raise refuse(
                 f"watching the descriptor {fd!r}", "use a socket that was made inside of a host"
             ) from None
 
     def _unwatch(self, what: str, fd: Any) -> bool:
-        found = self.sockets.get(fd if isinstance(fd, int) else fd.fileno())
+        found = self.descriptors.open.get(fd if isinstance(fd, int) else fd.fileno())
         return found is not None and found.unwatch(what)
 
     async def _accept_connection2(
@@ -125,7 +127,7 @@ class SimulationLoop(VirtualLoop):
         return make(rawsock, *args, **options)
 
     async def start_tls(self, transport: Any, *args: Any, **options: Any) -> Any:
-        self.sockets[transport.get_extra_info("socket").fileno()].encrypted()
+        self.descriptors.open[transport.get_extra_info("socket").fileno()].encrypted()
         return await super().start_tls(transport, *args, **options)
 
     # Executors run their functions on the loop: the same in every run, and no thread.
@@ -160,12 +162,10 @@ class SimulationLoop(VirtualLoop):
     # Signals reach the process whose code asked for them; `World.signal` sends them.
 
     def add_signal_handler(self, sig: int, callback: Callable[[*Ts], object], *args: *Ts) -> None:
-        table = getattr(self.scope.environment, "signals", None)
-        if table is not None:
-            table[int(sig)] = (callback, args)
+        self.environment.signals[int(sig)] = (callback, args)
 
     def remove_signal_handler(self, sig: int) -> bool:
-        table = getattr(self.scope.environment, "signals", {})
+        table = self.environment.signals
         return isinstance(table.get(int(sig)), tuple) and bool(table.pop(int(sig)))
 
     # What is refused.

@@ -11,21 +11,27 @@ import os
 import socket
 from collections.abc import Callable, Iterable
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import os_error, refuse
 from .dial import Dialing
-from .stack import ANY, Stack
+from .fabric import Fabric
+from .stack import ANY, Stack, TcpAddress
 from .tcp import Endpoint, Listener
 from .udp import Port
 
-if TYPE_CHECKING:
-    from .loop import SimulationLoop
-
-__all__ = ["SimulatedSocket", "Watcher"]
+__all__ = ["Descriptors", "SimulatedSocket", "Watcher"]
 
 _FIRST_FD = 1 << 20
 """Above any descriptor that the operating system gives out, so that the two are never confused."""
+
+
+class Descriptors:
+    """The open sockets of one universe."""
+
+    def __init__(self, fabric: Fabric) -> None:
+        self.fabric = fabric
+        self.open: dict[int, SimulatedSocket] = {}
 
 
 class SimulatedSocket:
@@ -33,7 +39,7 @@ class SimulatedSocket:
 
     def __init__(
         self,
-        loop: SimulationLoop,
+        descriptors: Descriptors,
         stack: Stack,
         family: int = socket.AF_INET,
         kind: int = socket.SOCK_STREAM,
@@ -50,13 +56,15 @@ class SimulatedSocket:
         self.family: socket.AddressFamily = socket.AddressFamily(family)
         self.type: socket.SocketKind = socket.SocketKind(base)
         self.proto = proto
-        self.loop = loop
+        self._descriptors = descriptors
+        self._fabric = descriptors.fabric
         self.stack = stack
         self.endpoint: Endpoint | None = None
         self.listener: Listener | None = None
         self.port: Port | None = None
-        self.bound: tuple[str, int] | str | None = None
-        self._fd = _FIRST_FD + loop.next_order()
+        self._address: TcpAddress | None = None
+        self._path: str | None = None
+        """The address of a Unix socket."""
         self._timeout: float | None = socket.getdefaulttimeout()
         self._options: dict[tuple[int, int], Any] = {}
         self._dialing: Dialing | None = None
@@ -64,15 +72,8 @@ class SimulatedSocket:
         """Why a connection failed, until `getsockopt` has returned it."""
         self._watchers: dict[str, Watcher] = {}
         """What is called when the socket is `readable` or `writable`."""
-        loop.sockets[self._fd] = self
-
-    @classmethod
-    def of(cls, loop: SimulationLoop, endpoint: Endpoint) -> SimulatedSocket:
-        """Return a socket for an endpoint that is connected already."""
-        family = socket.AF_UNIX if isinstance(endpoint.local, str) else socket.AF_INET
-        sock = cls(loop, endpoint.stack, family)
-        sock._connected(endpoint)
-        return sock
+        self._fd = _FIRST_FD + stack.loop.next_order()
+        descriptors.open[self._fd] = self
 
     def __repr__(self) -> str:
         return (
@@ -91,7 +92,9 @@ class SimulatedSocket:
         for each in (self.endpoint, self.listener, self.port):
             if each is not None:
                 return each.local
-        return self.bound or ("" if self.family == socket.AF_UNIX else (ANY, 0))
+        if self.family == socket.AF_UNIX:
+            return self._path or ""
+        return (ANY, 0) if self._address is None else (self._address.host, self._address.port)
 
     def _remote(self) -> tuple[str, int] | str | None:
         if self.endpoint is not None:
@@ -145,61 +148,37 @@ class SimulatedSocket:
 
     def bind(self, address: Any) -> None:
         if self.family == socket.AF_UNIX:
-            self.bound = str(address)
+            self._path = str(address)
             return
         host, port = address[0], address[1]
-        host = self.stack.fabric.resolve(self.stack, host)[0] if host else ANY
+        host = self._fabric.resolve(self.stack, host)[0] if host else ANY
         if not self.stack.owns(host):
             raise os_error(errno.EADDRNOTAVAIL)
         if self.type == socket.SOCK_DGRAM:
             shared = self.has(socket.SO_REUSEPORT) or self.has(socket.SO_REUSEADDR)
-            self.port = Port(self.stack, host, port, shared=shared)
+            self.port = self.stack.bind_udp(host, port, shared=shared)
             return
-        self.bound = (host, port or self.stack.free_port())
-        try:
-            self._check_free(listening=False)
-        except OSError:
-            self.bound = None
-            raise
-        self.stack.bound[self] = None
+        wanted = TcpAddress(host, port or self.stack.free_port(), self.has)
+        self.stack.bind_tcp(wanted, listening=False)
+        self._address = wanted
 
     def has(self, option: int) -> bool:
         """Whether an option of the level SOL_SOCKET is set."""
         return bool(self._options.get((socket.SOL_SOCKET, option)))
 
-    @property
-    def port_bound(self) -> int:
-        """The port of a TCP socket that has an address, or 0."""
-        return self.bound[1] if isinstance(self.bound, tuple) else 0
-
-    def _check_free(self, *, listening: bool) -> None:
-        """Raise `OSError` if another socket has the address and does not share it, by the rules of Linux."""
-        for other in self.stack.bound:
-            if other is self or other.port_bound != self.port_bound or not self._overlaps(other):
-                continue
-            if self.has(socket.SO_REUSEPORT) and other.has(socket.SO_REUSEPORT):
-                continue
-            both = self.has(socket.SO_REUSEADDR) and other.has(socket.SO_REUSEADDR)
-            if other.listener is not None or not (both or listening):
-                raise os_error(errno.EADDRINUSE)
-
-    def _overlaps(self, other: SimulatedSocket) -> bool:
-        hosts = {sock.bound[0] for sock in (self, other) if sock.bound}
-        return len(hosts) == 1 or ANY in hosts
-
     def listen(self, backlog: int = 128) -> None:
         if self.listener is not None:
             return
-        if isinstance(self.bound, str):
-            self.listener = Listener(self.stack, "", 0, backlog, self.bound)
+        if self._path is not None:
+            self.listener = Listener(self.stack, "", 0, backlog, self._path)
         else:
-            self.bound = self.bound or (ANY, self.stack.free_port())
-            self._check_free(listening=True)
-            self.stack.bound[self] = None
-            self.listener = Listener(self.stack, *self.bound, backlog)
+            address = self._address = self._address or TcpAddress(ANY, self.stack.free_port(), self.has)
+            self.stack.bind_tcp(address, listening=True)
+            self.listener = Listener(self.stack, address.host, address.port, backlog)
         self.listener.on_readable = self.wake
 
-    def _connected(self, outcome: Endpoint | OSError) -> None:
+    def connected(self, outcome: Endpoint | OSError) -> None:
+        """Take the connection that was dialled or accepted, or the error instead of it."""
         if isinstance(outcome, OSError):
             self._error = outcome.errno or 0
         else:
@@ -215,7 +194,7 @@ class SimulatedSocket:
     def datagrams(self) -> Port:
         """Return the port of a datagram socket, bound to any free one if it was not."""
         if self.port is None:
-            self.port = Port(self.stack, ANY, 0)
+            self.port = self.stack.bind_udp(ANY, 0)
         self.port.on_readable = self.wake
         return self.port
 
@@ -230,8 +209,9 @@ class SimulatedSocket:
     def detach(self) -> int:
         """Forget the descriptor; what it stood for stays as it is."""
         fd, self._fd = self._fd, -1
-        self.loop.sockets.pop(fd, None)
-        self.stack.bound.pop(self, None)
+        self._descriptors.open.pop(fd, None)
+        if self._address is not None:
+            self.stack.bound.pop(self._address, None)
         self._watchers.clear()
         return fd
 
@@ -258,18 +238,18 @@ class SimulatedSocket:
     def connect(self, address: Any) -> None:
         """Connect. A stream raises `BlockingIOError`, and is writable once it is connected or has failed."""
         if self.type == socket.SOCK_DGRAM:
-            host = self.stack.fabric.resolve(self.stack, address[0])[0]
+            host = self._fabric.resolve(self.stack, address[0])[0]
             self.datagrams().remote = (host, address[1])
             return
         if self._timeout != 0.0:
             hint = "await loop.sock_connect(sock, address), or asyncio.open_connection"
             raise refuse("socket.connect that blocks", hint)
         if self.family == socket.AF_UNIX:
-            self._dialing = Dialing(self.stack, self._connected, path=os.fspath(address))
+            self._dialing = Dialing(self._fabric, self.stack, self.connected, path=os.fspath(address))
         else:
-            host = self.stack.fabric.resolve(self.stack, address[0])[0]
-            local = self.bound if isinstance(self.bound, tuple) else None
-            self._dialing = Dialing(self.stack, self._connected, host, address[1], local=local)
+            host = self._fabric.resolve(self.stack, address[0])[0]
+            local = None if self._address is None else (self._address.host, self._address.port)
+            self._dialing = Dialing(self._fabric, self.stack, self.connected, host, address[1], local=local)
         raise os_error(errno.EINPROGRESS)
 
     def connect_ex(self, address: Any) -> int:
@@ -284,7 +264,8 @@ class SimulatedSocket:
             raise os_error(errno.EINVAL)
         if not self.listener.queue:
             raise self._would_block()
-        sock = SimulatedSocket.of(self.loop, self.listener.queue.popleft())
+        sock = SimulatedSocket(self._descriptors, self.stack, self.family)
+        sock.connected(self.listener.queue.popleft())
         return sock, sock.getpeername()
 
     def recv(self, size: int, *_flags: int) -> bytes:
@@ -310,7 +291,7 @@ class SimulatedSocket:
 
     def send(self, data: Any, *_flags: int) -> int:
         if self.type == socket.SOCK_DGRAM:
-            self.datagrams().send(bytes(data))
+            self._fabric.send_datagram(self.stack, self.datagrams(), bytes(data), None)
             return len(data)
         data = bytes(data)
         sent = self._connected_endpoint().send(data)
@@ -326,8 +307,8 @@ class SimulatedSocket:
             raise refuse("socket.sendall of more than fits", "await loop.sock_sendall(sock, data)")
 
     def sendto(self, data: Any, *rest: Any) -> int:
-        host = self.stack.fabric.resolve(self.stack, rest[-1][0])[0]
-        self.datagrams().send(bytes(data), (host, rest[-1][1]))
+        host = self._fabric.resolve(self.stack, rest[-1][0])[0]
+        self._fabric.send_datagram(self.stack, self.datagrams(), bytes(data), (host, rest[-1][1]))
         return len(data)
 
     # Readiness, for the loop.
@@ -366,7 +347,7 @@ class SimulatedSocket:
         for what, watcher in self._watchers.items():
             if not watcher.scheduled and getattr(self, what):
                 watcher.scheduled = True
-                self.loop.call_soon(self._fire, what, watcher, context=watcher.context)
+                self.stack.loop.call_soon(self._fire, what, watcher, context=watcher.context)
 
     def _fire(self, what: str, watcher: Watcher) -> None:
         watcher.scheduled = False

@@ -3,43 +3,43 @@
 from __future__ import annotations
 
 import errno
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from ..errors import os_error
+from ..loop.loop import VirtualLoop
+from .tcp import ANY, Listener, TcpStack
+from .udp import Port
 
-if TYPE_CHECKING:
-    from .fabric import Fabric
-    from .sockets import SimulatedSocket
-    from .tcp import Endpoint, Listener
-    from .udp import Port
-
-__all__ = ["ANY", "Stack"]
-
-ANY = "0.0.0.0"  # noqa: S104 - what a program binds to for all addresses
+__all__ = ["ANY", "Stack", "TcpAddress"]
 
 _EPHEMERAL = range(32768, 61000)
 
 
-class Stack:
+@dataclass(eq=False, slots=True)
+class TcpAddress:
+    """The address that a TCP socket is bound to."""
+
+    host: str
+    port: int
+    has: Callable[[int], bool]
+    """Whether the socket has an option of the level SOL_SOCKET, which it may set later."""
+    listening: bool = False
+
+
+class Stack(TcpStack):
     """The network of one host. All its processes share the ports."""
 
-    def __init__(self, fabric: Fabric, name: str, address: str) -> None:
-        self.fabric = fabric
-        self.name = name
+    def __init__(self, loop: VirtualLoop, name: str, address: str) -> None:
+        super().__init__(loop, name)
         self.address = address
-        self.up: bool = True
-        """Whether the machine has power."""
         self.boots: int = 0
         """How often it was booted. Connections do not outlive a boot."""
-        self.bound: dict[SimulatedSocket, None] = {}
-        """The TCP sockets that have an address."""
-        self.listeners: dict[tuple[str, int], list[Listener]] = {}
-        """By address. Several sockets can share one (SO_REUSEPORT)."""
-        self.unix: dict[str, Listener] = {}
-        self.ports: dict[tuple[str, int], list[Port]] = {}
-        self._turn = 0
-        self.endpoints: dict[Endpoint, None] = {}
+        self.bound: dict[TcpAddress, None] = {}
+        self._ports: dict[tuple[str, int], list[Port]] = {}
+        """Those of UDP."""
         self._next_port = _EPHEMERAL.start
 
     def __repr__(self) -> str:
@@ -55,7 +55,7 @@ class Stack:
 
     def free_port(self, datagrams: bool = False) -> int:
         """Return a free port; raise `OSError` when there is none."""
-        taken = {port for _, port in self.ports} if datagrams else {sock.port_bound for sock in self.bound}
+        taken = {port for _, port in self._ports} if datagrams else {each.port for each in self.bound}
         for _ in _EPHEMERAL:
             port = self._next_port
             self._next_port = port + 1 if port + 1 in _EPHEMERAL else _EPHEMERAL.start
@@ -63,18 +63,30 @@ class Stack:
                 return port
         raise os_error(errno.EADDRNOTAVAIL)
 
-    def listener_at(self, address: str, port: int) -> Listener | None:
-        """Return the listener for `address`: one bound to it, or to all addresses.
+    def bind_tcp(self, address: TcpAddress, *, listening: bool) -> None:
+        """Take an address; raise `OSError` if another socket does not share it, by the rules of Linux."""
+        for other in self.bound:
+            if other is address or other.port != address.port or not _overlap(other.host, address.host):
+                continue
+            if address.has(socket.SO_REUSEPORT) and other.has(socket.SO_REUSEPORT):
+                continue
+            both = address.has(socket.SO_REUSEADDR) and other.has(socket.SO_REUSEADDR)
+            if other.listening or not (both or listening):
+                raise os_error(errno.EADDRINUSE)
+        address.listening = listening
+        self.bound[address] = None
 
-        Several that share it take turns.
-        """
-        found = self.listeners.get((address, port)) or self.listeners.get((ANY, port))
-        self._turn += 1
-        return found[self._turn % len(found)] if found else None
+    def bind_udp(self, address: str, port: int, *, shared: bool = False) -> Port:
+        """Open a port for datagrams, any free one for 0; raise `OSError` if it is taken and not shared."""
+        for (other, taken), ports in self._ports.items():
+            sharing = shared and all(each.shared for each in ports)
+            if port == taken and _overlap(other, address) and not sharing:
+                raise os_error(errno.EADDRINUSE)
+        return Port(self._ports, (address, port or self.free_port(datagrams=True)), shared=shared)
 
     def port_at(self, address: str, port: int, sender: int) -> Port | None:
-        """Return the datagram port for `address`, found in the same way; for one sender always the same."""
-        found = self.ports.get((address, port)) or self.ports.get((ANY, port))
+        """Return the datagram port that is bound to `address`, or to all; for one sender always the same."""
+        found = self._ports.get((address, port)) or self._ports.get((ANY, port))
         return found[sender % len(found)] if found else None
 
     def process_died(self) -> None:
@@ -98,5 +110,9 @@ class Stack:
     def _free_ports(self) -> None:
         self.bound.clear()
         bound: list[Listener | Port] = [*chain(*self.listeners.values()), *self.unix.values()]
-        for each in [*bound, *chain(*self.ports.values())]:
+        for each in [*bound, *chain(*self._ports.values())]:
             each.close()
+
+
+def _overlap(one: str, other: str) -> bool:
+    return one == other or ANY in {one, other}

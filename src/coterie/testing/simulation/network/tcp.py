@@ -17,10 +17,12 @@ from collections import deque
 from collections.abc import Callable
 
 from ..errors import os_error
+from ..loop.loop import VirtualLoop
 from .links import RTO_MAX_S, RTO_S, Link
-from .stack import Stack
 
-__all__ = ["GIVE_UP_S", "WINDOW", "Endpoint", "Listener"]
+__all__ = ["ANY", "GIVE_UP_S", "WINDOW", "Endpoint", "Listener", "TcpStack"]
+
+ANY = "0.0.0.0"  # noqa: S104 - what a program binds to for all addresses
 
 WINDOW = 256 * 1024
 """How many bytes may be sent and not yet read by the receiving program."""
@@ -29,6 +31,30 @@ GIVE_UP_S = 924.0
 """How long a sender repeats itself before the connection fails: Linux with tcp_retries2 = 15."""
 
 _FIN = b""
+
+
+class TcpStack:
+    """The connections and listeners of one host."""
+
+    def __init__(self, loop: VirtualLoop, name: str) -> None:
+        self.loop = loop
+        self.name = name
+        self.up: bool = True
+        """Whether the machine has power."""
+        self.endpoints: dict[Endpoint, None] = {}
+        self.listeners: dict[tuple[str, int], list[Listener]] = {}
+        """By address. Several sockets can share one (SO_REUSEPORT)."""
+        self.unix: dict[str, Listener] = {}
+        self._turn = 0
+
+    def listener_at(self, address: str, port: int) -> Listener | None:
+        """Return the listener for `address`: one bound to it, or to all addresses.
+
+        Several that share it take turns.
+        """
+        found = self.listeners.get((address, port)) or self.listeners.get((ANY, port))
+        self._turn += 1
+        return found[self._turn % len(found)] if found else None
 
 
 class Endpoint:
@@ -61,9 +87,9 @@ class Endpoint:
     peer: Endpoint
 
     def __init__(
-        self, stack: Stack, out: Link, local: tuple[str, int] | str, remote: tuple[str, int] | str
+        self, stack: TcpStack, out: Link, local: tuple[str, int] | str, remote: tuple[str, int] | str
     ) -> None:
-        self.stack: Stack = stack
+        self.stack: TcpStack = stack
         self.out: Link = out
         self.local: tuple[str, int] | str = local
         self.remote: tuple[str, int] | str = remote
@@ -207,7 +233,7 @@ class Endpoint:
             end.fail(os_error(errno.ECONNRESET))
 
     def _transmit(self, payload: bytes) -> None:
-        loop = self.stack.fabric.loop
+        loop = self.stack.loop
         now = loop.time()
         trace = loop.trace
         if self.opaque:
@@ -225,7 +251,7 @@ class Endpoint:
 
     def _pump(self) -> None:
         """Take what has arrived by now."""
-        loop = self.stack.fabric.loop
+        loop = self.stack.loop
         now = loop.time()
         incoming = self._incoming
         while incoming:
@@ -259,12 +285,12 @@ class Endpoint:
             self._incoming.clear()
             self.peer.fail(os_error(errno.ETIMEDOUT))
             return
-        self.stack.fabric.loop.call_in_world(now + self._rto_s, self._pump)
+        self.stack.loop.call_in_world(now + self._rto_s, self._pump)
         self._rto_s = min(2 * self._rto_s, RTO_MAX_S)
 
     def _acknowledge(self, size: int) -> None:
         """Return `size` bytes of the window to the peer, once the acknowledgement can pass."""
-        loop = self.stack.fabric.loop
+        loop = self.stack.loop
         if self.out.cut:
             if not self._owed:
                 loop.call_in_world(loop.time() + RTO_S, self._settle)
@@ -287,13 +313,13 @@ class Endpoint:
     def _send_reset(self) -> None:
         if self.out.cut or not self.stack.up:
             return
-        loop = self.stack.fabric.loop
+        loop = self.stack.loop
         arrival = max(self.out.control(loop.time()), self._last_arrival_s)
         self._note("reset", arrive_s=arrival)
         loop.call_in_world(arrival, self.peer.fail, os_error(errno.ECONNRESET))
 
     def _note(self, kind: str, **detail: object) -> None:
-        loop = self.stack.fabric.loop
+        loop = self.stack.loop
         if loop.trace.recording:
             link = {"to": self.peer.stack.name, "local": self.local, "remote": self.remote}
             loop.trace.note(loop.time(), self.stack.name, kind, protocol="tcp", **link, **detail)
@@ -302,7 +328,7 @@ class Endpoint:
 class Listener:
     """Accepts connections, which wait in `queue` for the program."""
 
-    def __init__(self, stack: Stack, address: str, port: int, backlog: int, path: str = "") -> None:
+    def __init__(self, stack: TcpStack, address: str, port: int, backlog: int, path: str = "") -> None:
         self.stack = stack
         self.address = address
         self.port = port

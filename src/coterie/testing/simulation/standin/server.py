@@ -76,7 +76,7 @@ class StandIn:
         await self.world.start(self.name, self._main)
 
     async def _main(self) -> None:
-        self.process = cast("Process", self.world.loop.scope.environment)
+        self.process = cast("Process", self.world.loop.environment)
         self.terms += 1
         if self.terms == 1:
             self.memory.store.follow(self._history)
@@ -86,7 +86,7 @@ class StandIn:
 
     def open(self) -> StandInClient:
         """Return a client for the host whose code calls this."""
-        return StandInClient(self, self.world.loop.stack)
+        return StandInClient(self, self.world.loop.environment.stack)
 
     # What clients see of its state.
 
