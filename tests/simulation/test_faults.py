@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from coterie.testing.simulation import Conditions, World, run
-from coterie.testing.simulation.faults import CLASSES
 from coterie.testing.simulation.host.environment import EPOCH_S
 from coterie.testing.simulation.tape import Edits, Tape
+from coterie.testing.simulation.world import CLASSES
 
 
 async def idle() -> None:

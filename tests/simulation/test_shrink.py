@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie.testing.simulation import Edits, Request, Result, Shrunk, Verdict, shrink
-from coterie.testing.simulation.faults import Fired
+from coterie.testing.simulation.storms import Fired
 
 FAULTS = ("fault/0", "fault/1", "fault/2", "fault/3")
 NOISE = ("link/a>b", "link/b>a", "disk/a")

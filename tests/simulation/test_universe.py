@@ -10,12 +10,13 @@ import pytest
 
 from coterie.errors import InvalidArgument
 from coterie.testing.simulation import Edits
-from coterie.testing.simulation.faults import CLASSES, Plan, swarm
+from coterie.testing.simulation.storms import Plan
 from coterie.testing.simulation.tape import Tape
 from coterie.testing.simulation.universes.fork_server import Target, explore_pinned, run_pinned
 from coterie.testing.simulation.universes.forks import explore, run_forked
 from coterie.testing.simulation.universes.shrink import shrink
 from coterie.testing.simulation.universes.universe import Request, Result, Settings, Verdict, run_universe
+from coterie.testing.simulation.world import CLASSES, swarm
 
 from . import scenarios
 

@@ -26,7 +26,7 @@ _FOUND, _UNDECIDED = 1, 3
 
 
 def _classes(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str, ...] | None:
-    from ..testing.simulation.faults import CLASSES
+    from ..testing.simulation.world import CLASSES
 
     if text is None:
         return None

@@ -8,21 +8,18 @@ from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from ..engines.memory.network import MemoryNetwork
 from ..errors import InvalidConfiguration
 from ..kernel.settings.config import DEFAULT_URL
-from ..node import Node, NodeConfig, Ports
+from ..node import App, Node, NodeConfig, Ports
 from ..node.blocks import blocks_of
 from ..node.engines import open_engine
 from ..ports import Clock, Durability, Engine, Store
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call
 from ..ports.system import SystemClock, SystemEntropy
-
-if TYPE_CHECKING:
-    from ..node import App
 
 __all__ = ["Cluster"]
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ..node import App
 from .cluster import Cluster
-
-if TYPE_CHECKING:
-    from ..node import App
 
 __all__ = ["cluster_fixture"]
 

@@ -8,21 +8,19 @@ from __future__ import annotations
 import base64
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ..errors import InvalidArgument, Outcome
 from ..kernel import StepRecord
+from ..node import App
 from ..work.workflows import Head, Runs, Status
 from ..work.workflows.history import read_run
 from ..work.workflows.keys import Keys
 from ..work.workflows.payloads import Seals
 from ..work.workflows.records import Cause, Detail, encode, read_detail
 from ..work.workflows.replay import replay
-
-if TYPE_CHECKING:
-    from ..node import App
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
 

@@ -6,13 +6,14 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple, cast
+from typing import Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 import msgspec
 
 from ..errors import Conflict, CoterieError, InvalidArgument
 from ..kernel import read_all
 from ..kernel.membership import MembershipBlock
+from ..node import App
 from ..ports import Store
 from ..ports.store import Commit
 from ..ports.system import SystemClock
@@ -22,9 +23,6 @@ from ..state.strong.two_phase import prefix_of
 from ..work.workflows import Runner, Runs, Signal, Status, Workflow
 from ..work.workflows.history import Filter, find_runs
 from .cluster import Cluster
-
-if TYPE_CHECKING:
-    from ..node import App
 
 __all__ = ["run_workflow"]
 

@@ -10,7 +10,7 @@ from coterie.testing.simulation import Edits, Request, Result, Verdict
 from coterie.testing.simulation.diagram import render
 from coterie.testing.simulation.diagram.focus import focus
 from coterie.testing.simulation.diagram.scene import compose
-from coterie.testing.simulation.faults import Fired
+from coterie.testing.simulation.storms import Fired
 from coterie.testing.simulation.trace import Event
 from coterie.testing.simulation.universes.forks import run_forked
 

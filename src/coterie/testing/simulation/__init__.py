@@ -24,7 +24,8 @@ Many universes, each in a process of its own. One that fails repeats anywhere, a
 
 Where things are:
 
-* `tape`: a seed becomes decisions. `faults`: faults are injected. `world`: what a test can do to hosts.
+* `tape`: a seed becomes decisions. `world`: what a test can do to hosts.
+* `storms`: when faults happen. `faults`: what they do.
 * `loop`: virtual time, the order of callbacks, and the process that each belongs to.
 * `host`: what a program finds on its host: clocks, entropy, files, modules, and what is refused.
 * `network`: sockets, TCP, UDP and the links between hosts. Transports and TLS are asyncio's own.
@@ -33,9 +34,9 @@ Where things are:
 * `program`: a whole app under faults, held to what its blocks promise. `diagram` draws a universe.
 """
 
+from . import faults as faults
 from .errors import BudgetExhausted, Deadlock, ProcessFailed, Refused, SimulationError
 from .host.process import Host, Process
-from .members import Members
 from .network.links import Conditions
 from .tape import Edit, Edits, Tape
 from .universes.decorator import universe
@@ -52,7 +53,7 @@ from .universes.universe import (
     Violation,
     run_universe,
 )
-from .world import World, run
+from .world import Members, World, run
 
 __all__ = [
     "BudgetExhausted",

@@ -1,8 +1,4 @@
-"""Faults: which classes there are, and which faults hit which hosts when, as the tape decides.
-
-The faults of a storm are planned before it begins. Each draws from its own stream, `fault/<n>`, so one
-can be removed without changing the others. A universe has about half of the classes switched on (swarm
-testing, Groce et al., 2012), because faults of one class often hide what those of another would show.
+"""The classes of faults that a storm draws from.
 
 To add a class, register a function with `@fault_class`. It takes the world, the fault's stream and the
 names of the hosts, injects the fault, and returns what it did and how to undo it.
@@ -12,33 +8,14 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ...errors import InvalidArgument
 from .network.links import Disturbance
-from .tape import Stream, Tape
+from .storms import Injected
+from .tape import Stream
+from .world import CLASSES, Inject, World
 
-if TYPE_CHECKING:
-    from .world import World
-
-__all__ = ["CLASSES", "Fault", "Fired", "Injected", "Plan", "Storm", "fault_class", "swarm"]
-
-Undo = Callable[[], object]
-Inject = Callable[["World", Stream, Sequence[str]], "Injected | None"]
-
-
-@dataclass(frozen=True, slots=True)
-class Injected:
-    """What a fault did: a sentence for people, and how to undo it."""
-
-    what: str
-    undo: Undo | None = None
-
-
-CLASSES: dict[str, Inject] = {}
-"""Every class of faults by its name."""
+__all__ = ["fault_class"]
 
 
 def fault_class(name: str) -> Callable[[Inject], Inject]:
@@ -49,109 +26,6 @@ def fault_class(name: str) -> Callable[[Inject], Inject]:
         return inject
 
     return register
-
-
-@dataclass(frozen=True, slots=True)
-class Fault:
-    """One planned fault. It begins `at_s` seconds after its storm and lasts `duration_s`."""
-
-    label: str
-    """The stream that it draws from. If an edit makes the stream calm, the fault does not happen."""
-    kind: str
-    at_s: float
-    duration_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class Fired:
-    """A fault that happened."""
-
-    label: str
-    kind: str
-    at_s: float
-    duration_s: float
-    """How long it lasted; 0 for a fault of a moment, such as a reset."""
-    what: str
-
-    def __str__(self) -> str:
-        lasting = f", for {self.duration_s:.3f} s" if self.duration_s else ""
-        return f"at {self.at_s:.3f} s{lasting}: {self.what}"
-
-
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """All faults of a storm, in the order of their time."""
-
-    faults: tuple[Fault, ...]
-
-    @classmethod
-    def draw(
-        cls, tape: Tape, classes: Sequence[str], duration_s: float, *, most: int = 12, name: str = "fault"
-    ) -> Plan:
-        """Draw up to `most` faults of `classes` within `duration_s`; `name` begins their labels."""
-        if not classes:
-            return cls(())
-        count = tape.stream(f"{name}s").below(most + 1)
-        faults = []
-        for index in range(count):
-            label = f"{name}/{index}"
-            stream = tape.stream(label)
-            if stream.fraction() is None:
-                continue  # It was edited away.
-            kind = stream.choose(classes)
-            at_s = stream.uniform(0.0, duration_s)
-            lasts_s = min(stream.spread(0.2, max(0.4, duration_s / 3), calm=1.0), duration_s - at_s)
-            faults.append(Fault(label, kind, at_s, lasts_s))
-        return cls(tuple(sorted(faults, key=lambda fault: fault.at_s)))
-
-
-def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
-    """Return the classes that are switched on in this universe: about half of `classes`, or of all."""
-    wanted = list(CLASSES if classes is None else classes)
-    for name in wanted:
-        if name not in CLASSES:
-            raise InvalidArgument(
-                f"there is no class of faults called {name!r}; there are {', '.join(CLASSES)}"
-            )
-    return tuple(name for name in wanted if tape.stream(f"swarm/{name}").chance(0.5))
-
-
-class Storm:
-    """Injects the faults of a plan into the hosts `names`, and undoes them."""
-
-    def __init__(self, world: World, plan: Plan, names: Sequence[str]) -> None:
-        self.plan = plan
-        self.fired: list[Fired] = []
-        self._world = world
-        self._names = tuple(names)
-        self._undo: dict[str, Undo] = {}
-        self._timers = [world.later(fault.at_s, partial(self._fire, fault)) for fault in plan.faults]
-
-    def _fire(self, fault: Fault) -> None:
-        world = self._world
-        names = self._names if world.members is None else world.members.targets(self._names)
-        injected = CLASSES[fault.kind](world, world.tape.stream(fault.label), names)
-        if injected is None:
-            return
-        lasts_s = 0.0 if injected.undo is None else fault.duration_s
-        self.fired.append(Fired(fault.label, fault.kind, world.time, lasts_s, injected.what))
-        world.note("fault", fault=fault.kind, what=injected.what, duration_s=lasts_s)
-        if injected.undo is not None:
-            self._undo[fault.label] = injected.undo
-            self._timers.append(world.later(fault.duration_s, lambda: self._heal(fault.label)))
-
-    def _heal(self, label: str) -> None:
-        undo = self._undo.pop(label, None)
-        if undo is not None:
-            undo()
-
-    def end(self) -> None:
-        """Undo the faults that still last, and cancel the others. Idempotent."""
-        for timer in self._timers:
-            timer.cancel()
-        self._timers.clear()
-        for label in list(self._undo):
-            self._heal(label)
 
 
 # The classes. Each draws first whom it hits, and then how hard.

@@ -18,19 +18,16 @@ import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...engines.memory.engine import MemoryEngine
 from ...engines.tcp import TcpWire, WireConfig
 from ...errors import CoterieError, InvalidArgument, Unsupported
 from ...kernel import Block, Observer
-from ...node import Node, NodeConfig, Ports, connect
+from ...node import App, Node, NodeConfig, Ports, connect
 from ...ports.system import SystemClock, SystemEntropy
 from .host.process import Process
 from .standin import StandIn
-
-if TYPE_CHECKING:
-    from ...node import App
 
 __all__ = ["WIRE_PORT", "Watch", "connected", "load_app", "open_ports", "run_client", "run_edge", "run_node"]
 

@@ -20,27 +20,31 @@ import asyncio
 import contextlib
 import dataclasses
 import signal as signals
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from ...errors import InvalidArgument
 from .errors import ProcessFailed
-from .faults import CLASSES, Injected, Plan, Storm, swarm
 from .host.install import installed
 from .host.modules import PrivateModules
 from .host.process import Host, Main, Process, State, freeze
 from .loop.scope import Scope
 from .loop.tasks import pending_tasks
-from .members import Members
 from .network.fabric import Fabric
 from .network.links import Conditions, Cut
 from .network.loop import SimulationLoop
+from .storms import Fault, Injected, Plan, Storm
 from .tape import Edits, Stream, Tape
 from .trace import Trace
 
-__all__ = ["World", "run"]
+__all__ = ["CLASSES", "Inject", "Members", "World", "run", "swarm"]
 
 T = TypeVar("T")
+
+Inject = Callable[["World", Stream, Sequence[str]], Injected | None]
+CLASSES: dict[str, Inject] = {}
+"""Every class of faults by its name. `faults` registers them."""
 
 
 class World:
@@ -315,13 +319,18 @@ class World:
         on = swarm(self.tape, classes) if use_swarm else tuple(classes or CLASSES)
         names = list(self.hosts if hosts is None else self._names(hosts))
         label = f"fault{len(self.storms) or ''}"
-        storm = Storm(self, Plan.draw(self.tape, on, duration_s, most=most, name=label), names)
+        plan = Plan.draw(self.tape, on, duration_s, most=most, name=label)
+        storm = Storm(self.loop, plan, partial(self._inject, names))
         self.storms.append(storm)
         try:
             yield storm
         finally:
             storm.end()
             self.note("calm")
+
+    def _inject(self, names: Sequence[str], fault: Fault) -> Injected | None:
+        targets = names if self.members is None else self.members.targets(names)
+        return CLASSES[fault.kind](self, self.tape.stream(fault.label), targets)
 
     # Running.
 
@@ -362,6 +371,84 @@ class World:
         for task in pending_tasks(self.loop):
             freeze(task)
         self.loop.close()
+
+
+class Members:
+    """The nodes of one cluster. Each runs `main(*args)`, and stops on SIGTERM.
+
+    They are called `node-1` to `node-<count>`. Nodes that join later get the next numbers: each is a new
+    machine. Faults of the class `scale` add and remove those of `world.members`.
+    """
+
+    def __init__(self, world: World, count: int, main: Main | str, *args: Any) -> None:
+        self.first: tuple[str, ...] = tuple(f"node-{number + 1}" for number in range(count))
+        """The nodes of the beginning."""
+        self._world = world
+        self._main = main
+        self._args = args
+        self._joined: list[str] = []
+        self._leaving: dict[str, list[Process]] = {}
+
+    async def start(self) -> None:
+        """Start the nodes of the beginning."""
+        for name in self.first:
+            await self._world.start(name, self._main, *self._args)
+
+    @property
+    def present(self) -> list[str]:
+        """The nodes that run and were not told to leave."""
+        world = self._world
+        known = [name for name in (*self.first, *self._joined) if name in world.hosts]
+        return [name for name in known if name not in self._leaving and world.host(name).running]
+
+    def join(self) -> str:
+        """Start a node on a new machine, and return its name."""
+        name = f"node-{len(self.first) + len(self._joined) + 1}"
+        self._joined.append(name)
+        self._world.launch(name, self._main, *self._args)
+        return name
+
+    def leave(self, name: str, *, for_good: bool = False) -> None:
+        """Send SIGTERM to a node. With `for_good` nothing starts it again."""
+        self._leaving[name] = self._world.host(name).running
+        self._world.signal(name, signals.SIGTERM)
+        if for_good:
+            self._world.forget(name)
+
+    def rejoin(self, name: str) -> None:
+        """Start a node that was told to leave. If it still runs, it is killed first."""
+        lingering = [process for process in self._leaving.pop(name, ()) if process.alive]
+        if lingering:
+            self._world.kill(name)
+        self._world.revive(name)
+
+    def recall(self) -> None:
+        """Start the nodes that have left for good again, on their old disks."""
+        for name in self._joined:
+            if not self._world.host(name).running:
+                self._leaving.pop(name, None)
+                self._world.launch(name, self._main, *self._args)
+
+    def targets(self, names: Sequence[str]) -> tuple[str, ...]:
+        """Return the hosts that faults may hit: `names` and, if nodes are among them, those that joined."""
+        if not set(self.first) & set(names):
+            return tuple(names)
+        present = self.present
+        return (*names, *(name for name in self._joined if name in present and name not in names))
+
+
+def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
+    """Return the classes that are switched on in this universe: about half of `classes`, or of all.
+
+    Faults of one class often hide what those of another would show (swarm testing, Groce et al., 2012).
+    """
+    wanted = list(CLASSES if classes is None else classes)
+    for name in wanted:
+        if name not in CLASSES:
+            raise InvalidArgument(
+                f"there is no class of faults called {name!r}; there are {', '.join(CLASSES)}"
+            )
+    return tuple(name for name in wanted if tape.stream(f"swarm/{name}").chance(0.5))
 
 
 def _resume(processes: Iterable[Process]) -> None:

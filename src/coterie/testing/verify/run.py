@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from ...errors import CoterieError, InvalidArgument
 from ...ports.system import SystemClock, SystemEntropy
 from ..history import Recorder
+from .client_engine import ClientEngine
 from .config import VerifyConfig
 from .nemesis import InjectedFault, Nemesis
 from .plan import Fault, plan_faults, random_for
-from .session import Session
 from .systems.system import System
 from .terms import Terms
 from .workload import Action, Client, Workload
@@ -64,7 +64,7 @@ class Run:
         self.plan: tuple[Fault, ...] = self._plan() if plan is None else tuple(plan)
         self.nemesis: Nemesis = Nemesis(system, self.plan, self.now)
         prefix = f"verify/{SystemEntropy().identifier()}"
-        self._sessions = [Session(system, n, prefix) for n in range(config.clients)]
+        self._engines = [ClientEngine(system, n, prefix) for n in range(config.clients)]
 
     def now(self) -> float:
         """Return the seconds of the run."""
@@ -117,7 +117,7 @@ class Run:
 
     async def _prepare(self) -> None:
         config = self.config
-        target, *_ = [await session.open() for session in self._sessions]
+        target, *_ = [await engine.open() for engine in self._engines]
         store, log = target.store if target.keeps_state else None, target.log
         self.terms = Terms.of(
             None if store is None else store.guarantees, None if log is None else log.guarantees
@@ -184,7 +184,7 @@ class Run:
         run.begun.append(action)
         client.succeeded.clear()
         try:
-            target = await self._sessions[client.index].open()
+            target = await self._engines[client.index].open()
         except CoterieError:
             await asyncio.sleep(_RETRY_S)  # the system is moving; nothing was begun
             return
@@ -263,8 +263,8 @@ class Run:
     async def _end(self) -> None:
         if self.system.lasting and self.workloads:
             try:
-                await (await self._sessions[0].open()).clear()
+                await (await self._engines[0].open()).clear()
             except CoterieError as error:
                 self.trouble = self.trouble or f"what was written is still there: {error.message}"
-        for session in self._sessions:
-            await session.close()
+        for engine in self._engines:
+            await engine.close()

@@ -16,12 +16,12 @@ from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 
-from ..faults import CLASSES
 from ..tape import Edits
 from ..universes.finding import Finding, investigate, record
 from ..universes.fork_server import ForkServer, Target, explore_pinned, run_pinned
 from ..universes.universe import Request, Result, Settings, Verdict
-from .scenario import Trial
+from ..world import CLASSES
+from .trial import Trial
 
 __all__ = ["Campaign", "Finding", "Progress"]
 

@@ -6,7 +6,7 @@ import asyncio
 import random
 import traceback
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ....errors import CoterieError
 from ....node import App
@@ -14,9 +14,7 @@ from ....node.trials import Workload
 from ..errors import without_simulator
 from ..nodes import connected
 from ..universes.universe import Violation
-
-if TYPE_CHECKING:
-    from .scenario import Stage
+from .stage import Stage
 
 __all__ = ["Client", "Failed", "raise_failure"]
 

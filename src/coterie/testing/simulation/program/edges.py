@@ -6,22 +6,21 @@ import asyncio
 import socket
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ....edge.block import EdgeBlock
 from ....edge.disk import subscriptions
 from ....kernel import Block
+from ....node import App
 from ....state.crdt import Dot, Entries
 from ....state.merged.log import WriteObserver
 from ....state.merged.maps import MergedMap
 from ....state.strong import StrongMap
 from ..nodes import Watch, load_app, run_edge
+from ..standin import StandIn
 from .broken import Broken
 from .evidence import Noted
-
-if TYPE_CHECKING:
-    from .replicas import ReplicaLedger
-    from .scenario import Stage
+from .replicas import ReplicaLedger
+from .trial import Trial
 
 __all__ = ["Edges"]
 
@@ -32,22 +31,25 @@ _RECONNECT_S = 150.0
 class Edges:
     """Adds the writes of edges to the ledger, which then checks that the centre has them."""
 
-    def __init__(self, stage: Stage, ledger: ReplicaLedger) -> None:
-        self.names: list[str] = [f"edge-{number + 1}" for number in range(stage.trial.edges)]
-        self._stage, self._ledger = stage, ledger
-        self._synced = subscriptions(stage.app, stage.trial.sync)
+    def __init__(self, engine: StandIn, trial: Trial, app: App, ledger: ReplicaLedger) -> None:
+        self.names: list[str] = [f"edge-{number + 1}" for number in range(trial.edges)]
+        self._world = engine.world
+        self._engine = engine
+        self._trial = trial
+        self._ledger = ledger
+        self._synced = subscriptions(app, trial.sync)
         self._blocks: dict[str, EdgeBlock] = {}
 
     def served(self) -> str:
         """Return `edge_maps` for the calling host, which may run an old version of the app."""
-        app = load_app(self._stage.engine, self._stage.trial.app)
+        app = load_app(self._engine, self._trial.app)
         return ",".join(
             [*(name for name in app.declared(MergedMap) if name in self._synced), *app.declared(StrongMap)]
         )
 
     async def start(self, centre: Sequence[str]) -> None:
         """Start a host for each edge."""
-        stage, attach = self._stage, self._attach
+        attach = self._attach
 
         class Recording(Block):
             name = "recording"
@@ -57,8 +59,8 @@ class Edges:
 
         run = partial(run_edge, watch=Watch(blocks=(Recording,)))
         for name in self.names:
-            sync = stage.trial.sync.replace("{name}", name)
-            await stage.world.start(name, run, stage.engine, stage.trial.app, centre, sync)
+            sync = self._trial.sync.replace("{name}", name)
+            await self._world.start(name, run, self._engine, self._trial.app, centre, sync)
 
     def _attach(self, block: EdgeBlock) -> None:
         self._blocks[socket.gethostname()] = block
@@ -67,8 +69,8 @@ class Edges:
 
     async def settle(self) -> None:
         """Wait until each edge has agreed with a centre node, or note that one does not."""
-        world, waiting = self._stage.world, dict.fromkeys(self.names, "")
-        end_s = world.time + self._stage.trial.settle_s + _RECONNECT_S
+        world, waiting = self._world, dict.fromkeys(self.names, "")
+        end_s = world.time + self._trial.settle_s + _RECONNECT_S
         while waiting and world.time < end_s:
             for name in waiting:
                 world.revive(name)
@@ -78,7 +80,7 @@ class Edges:
             self._ledger.broken = self._ledger.broken or Broken("merged maps: edges", f"{name} {problem}")
 
     def _problem(self, host: str) -> str:
-        if (block := self._blocks.get(host)) is None or not self._stage.world.host(host).running:
+        if (block := self._blocks.get(host)) is None or not self._world.host(host).running:
             return "does not start"
         status = block.edge.status()
         centre = self._ledger.node(status.centre)

@@ -13,12 +13,14 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
 from ....errors import CoterieError, NotFound
+from ....events import Subscription
 from ....events.events import NUMBER
+from ....node import App
 from ....ports import Log
 from ....ports.log import Record
 from ...history import MODELS, Interval
@@ -27,10 +29,6 @@ from .broken import Broken
 from .events import EventLedger, Handled
 from .notebook import text_of
 from .runs import SETTLE_S
-
-if TYPE_CHECKING:
-    from ....events import Subscription
-    from ....node import App
 
 __all__ = ["drain_groups", "judge_topics"]
 

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ....errors import CoterieError
 from ....node import App
@@ -16,9 +16,7 @@ from ..universes.universe import Violation
 from .clients import Failed, raise_failure
 from .judge_topics import drain_groups
 from .runs import settle_runs
-
-if TYPE_CHECKING:
-    from .scenario import Stage
+from .stage import Stage
 
 __all__ = ["OBSERVER", "PromiseChecker"]
 

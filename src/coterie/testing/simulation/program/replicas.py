@@ -7,7 +7,7 @@ import socket
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ....events.events import SEEN, header
 from ....kernel import Block, Kind, Observer, Operation
@@ -21,14 +21,12 @@ from ....state.merged.log import Mutator, WriteObserver
 from ....state.merged.maps import MergedMap
 from ...history import MODELS
 from ...history.operations import show
+from ..world import World
 from .broken import Broken
 from .evidence import Noted
 from .merged import KeyHistory, Past, Write
 from .notebook import Notebook
 from .recording import SERVED
-
-if TYPE_CHECKING:
-    from .scenario import Stage
 
 __all__ = ["ReplicaLedger"]
 
@@ -40,13 +38,14 @@ class ReplicaLedger(Observer, WriteObserver):
 
     kinds: frozenset[Kind] = frozenset({"serve", "stamp", "inherit"})
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, world: World, book: Notebook, settle_s: float) -> None:
         self.broken: Broken | None = None
         self.checks: Counter[str] = Counter()
         """How often each promise was checked."""
         self.keys: defaultdict[str, KeyHistory] = defaultdict(KeyHistory)
-        self.book: Notebook = stage.notebook
-        self._stage = stage
+        self.book: Notebook = book
+        self._world = world
+        self._settle_s = settle_s
         self._nodes: dict[str, ReplicationBlock] = {}
         self._pasts: dict[int, tuple[object, Past]] = {}
         self._published: dict[tuple[str, bytes, str], Past] = {}
@@ -107,7 +106,7 @@ class ReplicaLedger(Observer, WriteObserver):
 
     def departed(self) -> tuple[ReplicationBlock, ...]:
         """Return the nodes that are not running."""
-        return tuple(each for host, each in self._nodes.items() if not self._stage.world.host(host).running)
+        return tuple(each for host, each in self._nodes.items() if not self._world.host(host).running)
 
     def replicas(self, mapping: MergedMap[Any], write: Write) -> int:
         """Return the number that two quorums must exceed: by default, the nodes since the write."""
@@ -124,7 +123,7 @@ class ReplicaLedger(Observer, WriteObserver):
 
     async def settle(self) -> None:
         """Wait until all replicas agree and reflect every acknowledged write, or note that they do not."""
-        world, settle_s = self._stage.world, self._stage.trial.settle_s
+        world, settle_s = self._world, self._settle_s
         began_s = world.time
         while (broken := next(self._differences(), None)) and world.time < began_s + settle_s:
             if world.time > began_s + settle_s / 6 and world.members is not None:
@@ -134,7 +133,7 @@ class ReplicaLedger(Observer, WriteObserver):
         self.checks["keys that converged"] += 0 if broken else len(self.keys)
 
     def _differences(self) -> Iterator[Broken]:
-        nodes = {name: each for name, each in self._nodes.items() if self._stage.world.host(name).running}
+        nodes = {name: each for name, each in self._nodes.items() if self._world.host(name).running}
         for key, history in self.keys.items():
             reads, name = [], key.partition("/")[0]
             acknowledged = [each for each in history.writes.values() if each.acknowledged]

@@ -6,18 +6,16 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from ....errors import CoterieError
+from ....node import App
 from ....ports.context import current
 from ....work.workflows import Head, Runs, Status
 from ....work.workflows.history import Filter, find_runs, read_run
 from ....work.workflows.replay import replay
 from ..universes.universe import Violation
 from .clients import Failed
-
-if TYPE_CHECKING:
-    from ....node import App
 
 __all__ = ["SETTLE_S", "settle_runs"]
 

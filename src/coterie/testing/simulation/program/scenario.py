@@ -13,127 +13,28 @@ import socket
 from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
 from typing import Any
 
-from ....engines.memory.watches import MemoryWatch
-from ....node import App
-from ....ports.store import Batch
-from ..faults import swarm
-from ..members import Members
-from ..nodes import Watch, run_node
-from ..standin import StandIn
+from ..nodes import run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
-from ..world import World
+from ..world import Members, World, swarm
 from .broken import Broken
 from .clients import Client, raise_failure
-from .edges import Edges
-from .events import EventLedger
 from .judge import judge
-from .judge_actors import ActorJudge
 from .judge_rates import not_judged
 from .judge_topics import judge_topics
-from .notebook import Notebook
 from .observer import OBSERVER, PromiseChecker
 from .record import write_down
-from .recording import Gate, recorded
-from .replicas import ReplicaLedger
 from .runs import SETTLE_S
+from .stage import Stage
 from .target import find_app
+from .trial import Trial
 from .upgrade import begin_with_old, upgrade
-from .watching import Holders, Journal, Schedules, recorders
 
-__all__ = ["NETWORK_FAULTS", "Trial", "scenario"]
+__all__ = ["NETWORK_FAULTS", "scenario"]
 
 NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "reset")
 """The classes of faults that hit clients too. They are never killed: what they know is the evidence."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Trial:
-    """How an app is run; the same for all universes."""
-
-    app: str
-    """`module:attribute`."""
-    nodes: int = 3
-    edges: int = 0
-    sync: str = ""
-    """What each edge subscribes to. `{name}` stands for its name."""
-    duration_s: float = 60.0
-    """How long faults happen, in virtual seconds."""
-    intensity: int = 1
-    """How many times as many faults as usual."""
-    settle_s: float = 60.0
-    """How long pending operations may take to end after the faults."""
-    faults: tuple[str, ...] | None = None
-    """The classes of faults; None for all, of which about half are on in each universe."""
-    weak: tuple[str, ...] = ()
-    """The engine_faults of the engine; see `standin.Weakness`."""
-    old: tuple[str, ...] = ()
-    """The folders in which an old version of the program is found under the same name. If there are any, each
-    universe is a rolling upgrade from that version."""
-    old_name: str = ""
-    """How the old version is named on the command line, to repeat a universe."""
-
-
-class Stage:
-    """What the nodes, clients and checks of one universe share."""
-
-    def __init__(self, world: World, trial: Trial, app: App) -> None:
-        self.world = world
-        self.trial = trial
-        self.app = app
-        """The app with its declarations. Hosts run copies of their own."""
-        self.engine: StandIn = StandIn(world, weak=trial.weak)
-        self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
-        self.gate: Gate = Gate()
-        self._holders = Holders(self.engine.memory.store.snapshot)
-        self._changes = _Changes(self.engine, self.notebook.prefix)
-        self.engine.memory.store.follow(self._changes)
-        store = self.engine.memory.store
-        store.follow(Schedules(store, app.name, self.notebook))
-        for journal in ("reply/~", "journal/", "workflow/log/", "topic/done/", "actor/step/"):
-            store.follow(Journal(store, f"{app.name}/{journal}", self.notebook))
-        self.events: EventLedger = EventLedger(store, app.name, self.notebook)
-        store.follow(self.events)
-        self.replicas: ReplicaLedger | None = ReplicaLedger(self) if "replication" in app.features else None
-        self.edges: Edges | None = Edges(self, self.replicas) if trial.edges and self.replicas else None
-        self.actors: ActorJudge = ActorJudge(store, self.notebook)
-        if "actors" in app.features:
-            store.follow(self.actors)
-
-    @property
-    def changes(self) -> int:
-        """How many commits the engine made to the maps."""
-        return self._changes.count
-
-    def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> Watch:
-        """Return what reports the operations of `host` to the notebook."""
-        gate = self.gate if client else None
-        ledgers = [self.replicas] if self.replicas else []
-        return Watch(
-            lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
-            [
-                *recorders(host, self.notebook, self._holders),
-                self.events.observer(host),
-                self.actors,
-                *ledgers,
-            ],
-            [each.block() for each in ledgers],
-        )
-
-
-class _Changes(MemoryWatch):
-    """Counts the commits to the maps."""
-
-    __slots__ = ("count",)
-
-    def __init__(self, engine: StandIn, prefix: str) -> None:
-        super().__init__(engine.memory.store, prefix)
-        self.count = 0
-
-    def offer(self, batch: Batch) -> None:
-        self.count += 1
 
 
 def scenario(trial: Trial) -> Scenario:

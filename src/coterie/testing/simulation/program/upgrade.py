@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from .scenario import Stage
+from .stage import Stage
 
 __all__ = ["begin_with_old", "upgrade"]
 

@@ -6,7 +6,7 @@ await engine.start()
 client = engine.open()                                    # on each host that uses it
 """
 
-from .client import StandInClient
-from .server import StandIn, Weakness
+from .client import StandIn, StandInClient
+from .server import Weakness
 
 __all__ = ["StandIn", "StandInClient", "Weakness"]

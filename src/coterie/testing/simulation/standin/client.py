@@ -1,11 +1,10 @@
-"""A client of a stand-in engine on one host: its Store and its Log."""
+"""A stand-in engine as the hosts use it: a client with its Store and its Log."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from ....engines.memory.log import MemoryLog
 from ....engines.memory.store import MemoryStore
@@ -26,12 +25,10 @@ from ....ports.store import (
     validate_ttl,
 )
 from ..network.stack import Stack
-from .connection import Connection
+from .connection import EngineConnection
+from .server import StandInServer
 
-if TYPE_CHECKING:
-    from .server import StandIn
-
-__all__ = ["StandInClient", "StandInLog", "StandInStore"]
+__all__ = ["StandIn", "StandInClient", "StandInLog", "StandInStore"]
 
 _PROBE_S = 2.0
 """After how much silence a watch asks whether the engine still feeds it."""
@@ -39,14 +36,22 @@ _WAIT_S = 1.0
 """How long the engine waits for a record before it answers that there is none yet."""
 
 
+class StandIn(StandInServer):
+    """An engine of a simulated cluster. Each host that uses it calls `open`."""
+
+    def open(self) -> StandInClient:
+        """Return a client for the host whose code calls this."""
+        return StandInClient(self, self.world.loop.environment.stack)
+
+
 class StandInClient:
     """`Engine` as one host sees it."""
 
     name = "simulated"
 
-    def __init__(self, server: StandIn, source: Stack) -> None:
-        self._store = StandInStore(Connection(server, source))
-        self._log = StandInLog(Connection(server, source))
+    def __init__(self, server: StandInServer, source: Stack) -> None:
+        self._store = StandInStore(EngineConnection(server, source))
+        self._log = StandInLog(EngineConnection(server, source))
 
     @property
     def store(self) -> StandInStore:
@@ -67,7 +72,7 @@ class StandInClient:
 class StandInStore:
     """The stand-in's `Store`, over a connection."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: EngineConnection) -> None:
         self._connection = connection
         self._server = connection.server
         self._inner: MemoryStore = connection.server.memory.store
@@ -130,7 +135,7 @@ class StandInWatch(Watch):
     """The stand-in's `Watch`, over a connection: the engine sends batches in order while both are alive."""
 
     def __init__(
-        self, connection: Connection, store: MemoryStore, prefix: str, known: dict[StandInWatch, None]
+        self, connection: EngineConnection, store: MemoryStore, prefix: str, known: dict[StandInWatch, None]
     ) -> None:
         self._connection = connection
         self._store = store
@@ -208,7 +213,7 @@ class StandInWatch(Watch):
 class StandInLog:
     """The stand-in's `Log`, over a connection."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: EngineConnection) -> None:
         self._connection = connection
         self._inner: MemoryLog = connection.server.memory.log
         self._guarantees = LogGuarantees(

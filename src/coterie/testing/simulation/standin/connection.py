@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ....errors import Outcome, Unavailable
 from ..loop.scope import SCOPE
 from ..network.links import RTO_S
 from ..network.loop import SimulationLoop
 from ..network.stack import Stack
+from .server import StandInServer
 
-if TYPE_CHECKING:
-    from .server import StandIn
-
-__all__ = ["Channel", "Connection"]
+__all__ = ["Channel", "EngineConnection"]
 
 T = TypeVar("T")
 
@@ -57,10 +55,10 @@ class Channel:
             deliver()
 
 
-class Connection:
+class EngineConnection:
     """Calls of one client. Each ends with a result, an error of the engine, or a timeout as `Unavailable`."""
 
-    def __init__(self, server: StandIn, source: Stack) -> None:
+    def __init__(self, server: StandInServer, source: Stack) -> None:
         self.server = server
         self._closed = False
         self._loop = server.world.loop
@@ -101,7 +99,7 @@ class _Attempt:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: EngineConnection,
         work: Callable[[], Coroutine[Any, Any, Any]],
         future: asyncio.Future[Any],
         writes: bool,

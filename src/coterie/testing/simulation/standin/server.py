@@ -5,23 +5,20 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from ....engines.memory.engine import MemoryEngine
 from ....engines.memory.watches import MemoryWatch
 from ....errors import CoterieError
 from ....ports.store import Batch, Commit, Entry, Put
 from ....ports.system import SystemClock
-from ..faults import Injected
+from ..host.process import Host, Process
+from ..loop.scope import Scope
+from ..storms import Injected
 from ..tape import Stream
-from .client import StandInClient
+from ..world import World
 
-if TYPE_CHECKING:
-    from ..host.process import Host, Process
-    from ..loop.scope import Scope
-    from ..world import World
-
-__all__ = ["StandIn", "Weakness"]
+__all__ = ["StandInServer", "Weakness"]
 
 _TICK_S = 0.1
 """How often expired leases are looked for, as in real engines."""
@@ -38,8 +35,8 @@ class Weakness(enum.StrEnum):
     """The client repeats a write whose answer was lost, so it is applied twice: clients of etcd."""
 
 
-class StandIn:
-    """An engine of a simulated cluster. Each host that uses it calls `open`.
+class StandInServer:
+    """The side of a stand-in engine that runs on its own host.
 
     Unless it is weak, it loses no acknowledged write, even if its process or host dies. Its faults of the
     class `engine` are the loss of the leader, and lost answers to writes that were applied.
@@ -83,10 +80,6 @@ class StandIn:
         while True:
             await asyncio.sleep(_TICK_S)
             self.memory.store.refresh()
-
-    def open(self) -> StandInClient:
-        """Return a client for the host whose code calls this."""
-        return StandInClient(self, self.world.loop.environment.stack)
 
     # What clients see of its state.
 
@@ -159,7 +152,7 @@ class _History(MemoryWatch):
 
     __slots__ = ("_applied", "_batches", "_server", "_state")
 
-    def __init__(self, server: StandIn) -> None:
+    def __init__(self, server: StandInServer) -> None:
         super().__init__(server.memory.store, "")
         self._server = server
         self._batches: list[tuple[float, Batch]] = []

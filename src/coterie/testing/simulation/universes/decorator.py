@@ -30,20 +30,20 @@ from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ....errors import InvalidArgument
+from ....node import App
 from ....ports.annotations import signature_of
+from ..diagram import render
 from ..errors import without_simulator
-from ..members import Members
-from ..world import World
+from ..nodes import connected, run_node
+from ..standin import StandIn
+from ..world import Members, World
 from .finding import Finding, investigate
 from .fork_server import ForkServer, Target
 from .forks import explore
 from .universe import Request, Result, Scenario, Settings, Verdict
-
-if TYPE_CHECKING:
-    from ....node import App
 
 __all__ = ["OPTIONS", "Options", "UniverseFailed", "scenario_of", "universe"]
 
@@ -139,9 +139,6 @@ def scenario_of(spec: _Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> S
             for number in range(spec.nodes):
                 world.add_host(f"node-{number + 1}")
             return await spec.test(*before, world, *after, **kwargs)
-        from ..nodes import connected, run_node
-        from ..standin import StandIn
-
         engine = StandIn(world)
         await engine.start()
         world.members = Members(world, spec.nodes, run_node, engine, spec.app)
@@ -256,8 +253,6 @@ def _draws_more() -> bool:
 
 
 def _draw(result: Result, spec: _Spec) -> Path:
-    from ..diagram import render
-
     _FOLDER.mkdir(parents=True, exist_ok=True)
     path = _FOLDER / f"{spec.test.__name__}-{result.seed}.html"
     path.write_text(render(result, title=f"{spec.test.__qualname__}, universe {result.seed}"))

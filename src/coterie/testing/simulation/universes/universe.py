@@ -23,9 +23,9 @@ from typing import Any
 
 from ....errors import Outcome
 from ..errors import ProcessFailed, SimulationError, without_simulator
-from ..faults import Fired
 from ..loop.tasks import describe_waiting
 from ..network.links import Conditions
+from ..storms import Fired
 from ..tape import Edits, Tape
 from ..trace import Event
 from ..world import World

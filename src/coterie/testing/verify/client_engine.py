@@ -10,12 +10,12 @@ from ...ports import Engine
 from .systems.system import System
 from .target import Target
 
-__all__ = ["Session"]
+__all__ = ["ClientEngine"]
 
 _OPEN_S = 10.0
 
 
-class Session:
+class ClientEngine:
     """The engine as one client has it open. All workloads of that client share it."""
 
     def __init__(self, system: System, client: int, prefix: str) -> None:

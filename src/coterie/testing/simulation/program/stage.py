@@ -1,0 +1,84 @@
+"""The engine of one universe of an app, and all that collects evidence in it."""
+
+from __future__ import annotations
+
+from ....engines.memory.watches import MemoryWatch
+from ....node import App
+from ....ports.store import Batch
+from ..nodes import Watch
+from ..standin import StandIn
+from ..world import World
+from .edges import Edges
+from .events import EventLedger
+from .judge_actors import ActorJudge
+from .notebook import Notebook
+from .recording import Gate, recorded
+from .replicas import ReplicaLedger
+from .trial import Trial
+from .watching import Holders, Journal, Schedules, recorders
+
+__all__ = ["Stage"]
+
+
+class Stage:
+    """What the nodes, clients and checks of one universe share."""
+
+    def __init__(self, world: World, trial: Trial, app: App) -> None:
+        self.world = world
+        self.trial = trial
+        self.app = app
+        """The app with its declarations. Hosts run copies of their own."""
+        self.engine: StandIn = StandIn(world, weak=trial.weak)
+        self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
+        self.gate: Gate = Gate()
+        self._holders = Holders(self.engine.memory.store.snapshot)
+        self._changes = _Changes(self.engine, self.notebook.prefix)
+        self.engine.memory.store.follow(self._changes)
+        store = self.engine.memory.store
+        store.follow(Schedules(store, app.name, self.notebook))
+        for journal in ("reply/~", "journal/", "workflow/log/", "topic/done/", "actor/step/"):
+            store.follow(Journal(store, f"{app.name}/{journal}", self.notebook))
+        self.events: EventLedger = EventLedger(store, app.name, self.notebook)
+        store.follow(self.events)
+        self.replicas: ReplicaLedger | None = (
+            ReplicaLedger(world, self.notebook, trial.settle_s) if "replication" in app.features else None
+        )
+        self.edges: Edges | None = (
+            Edges(self.engine, trial, app, self.replicas) if trial.edges and self.replicas else None
+        )
+        self.actors: ActorJudge = ActorJudge(store, self.notebook)
+        if "actors" in app.features:
+            store.follow(self.actors)
+
+    @property
+    def changes(self) -> int:
+        """How many commits the engine made to the maps."""
+        return self._changes.count
+
+    def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> Watch:
+        """Return what reports the operations of `host` to the notebook."""
+        gate = self.gate if client else None
+        ledgers = [self.replicas] if self.replicas else []
+        return Watch(
+            lambda ports: recorded(ports, self.notebook, host, gate=gate, quiet=quiet),
+            [
+                *recorders(host, self.notebook, self._holders),
+                self.events.observer(host),
+                self.actors,
+                *ledgers,
+            ],
+            [each.block() for each in ledgers],
+        )
+
+
+class _Changes(MemoryWatch):
+    """Counts the commits to the maps."""
+
+    __slots__ = ("count",)
+
+    def __init__(self, engine: StandIn, prefix: str) -> None:
+        super().__init__(engine.memory.store, prefix)
+        self.count = 0
+
+    def offer(self, batch: Batch) -> None:
+        self.count += 1
