@@ -1,30 +1,31 @@
-"""`coterie api-keys`: creates, lists and revokes API keys."""
+"""`coterie api-keys` and `coterie login`: the credentials of programs and of people."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Annotated
 
-import click
 import msgspec
+from msgspec import Meta
 
 from ..errors import InvalidArgument
-from ..kernel import checked_name
+from ..gateway.admin.registry import Cli
+from ..kernel import Runtime, checked_name
+from ..kernel.membership import MembershipBlock
 from ..node import App
 from ..ports.context import Principal
 from ..security.api_keys import ApiKeys
-from ..security.permissions import Permissions
-from .options import Command, ListGroup, as_json, engine_options, epilog, load, target, with_runtime
-from .output import echo, moment, print_json, print_table
+from ..security.permissions import VIEWER, Permissions
+from .generator import Program, command
+from .options import no_node
+from .output import pick, print_json, print_rows
 
-__all__ = ["checked_roles", "command", "roles_option"]
+__all__ = ["Roles", "checked_roles", "create", "list_keys", "login", "revoke"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-roles_option: Callable[[F], F] = click.option(
-    "--role", "roles", multiple=True, help="A role that its credential carries. Repeatable."
-)
-_sessions = click.option("--sessions", is_flag=True, help="Work on browser sessions instead of API keys.")
+Roles = Annotated[tuple[str, ...], Cli("--role", help="A role that its credential carries. Repeatable.")]
+_KeyId = Annotated[str, Cli(parse=lambda text: text.removeprefix("ck_")[:16])]
+"""Somebody may give the whole key, which must stay out of the audit log."""
+_Sessions = Annotated[bool, Cli(help="Work on browser sessions instead of API keys.")]
 
 
 def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
@@ -35,76 +36,84 @@ def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-@click.group("api-keys", cls=ListGroup)
-def command() -> None:
-    """Create, list and revoke the keys with which programs call over HTTP.
-
-    Nodes accept them if coterie.toml has api_keys = true in [gateway].
-    """
-
-
-@command.command(
-    cls=Command, epilog=epilog("coterie api-keys create shop:app billing --role clerk --days 30")
-)
-@target
-@click.argument("name")
-@roles_option
-@click.option("--tenant", default="", help="The tenant that it acts for.")
-@click.option("--days", type=click.IntRange(1, 3660), default=90, show_default=True, help="Its lifetime.")
-@engine_options
-@as_json
+@command("api-keys create")
 def create(
-    target: str, name: str, roles: tuple[str, ...], tenant: str, days: int, json_: bool, **options: Any
+    program: Program,
+    name: str,
+    *,
+    roles: Roles = (),
+    tenant: str = "",
+    days: Annotated[int, Meta(ge=1, le=3660)] = 90,
 ) -> None:
-    """Print a new key for the principal service:NAME. It cannot be shown again."""
-    app, config, _ = load(target, options)
-    who = Principal("service", checked_name("a key", name), tenant, roles=checked_roles(app, roles))
-    key = with_runtime(app, config, lambda runtime: ApiKeys(runtime).create(who, days * 86400))
-    if json_:
-        print_json({"id": key.split("_")[1], "key": key})
-    else:
-        echo(key)
+    """Print a new key for the principal service:NAME. It cannot be shown again.
+
+    Options:
+        --tenant: The tenant that it acts for.
+        --days: Its lifetime.
+
+    Examples:
+        coterie api-keys create shop:app billing --role clerk --days 30
+    """
+    who = Principal("service", checked_name("a key", name), tenant, roles=checked_roles(program.app, roles))
+    key = program.run(lambda runtime: ApiKeys(runtime).create(who, days * 86400))
+    program.report(key, id=key.split("_")[1], key=key)
 
 
-@command.command("list", cls=Command, epilog=epilog("coterie api-keys shop:app"))
-@target
-@_sessions
-@engine_options
-@as_json
-def list_(target: str, sessions: bool, json_: bool, **options: Any) -> None:
-    """List the keys. Times are UTC; the last use may be an hour behind."""
-    app, config, _ = load(target, options)
-    keys = with_runtime(
-        app, config, lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").all()
-    )
-    if json_:
-        times = ("id", "created", "expires", "last_used")
+@command("api-keys list")
+def list_keys(program: Program, *, sessions: _Sessions = False) -> None:
+    """List the keys. Times are UTC; the last use may be an hour behind.
+
+    Examples:
+        coterie api-keys shop:app
+    """
+    keys = program.run(lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").all())
+    if program.json:
         print_json(
-            [{n: getattr(key, n) for n in times} | msgspec.structs.asdict(key.principal) for key in keys]
+            [
+                pick(key, "id created expires last_used") | msgspec.structs.asdict(key.principal)
+                for key in keys
+            ]
         )
         return
     rows = []
     for key in keys:
-        who, used = key.principal, moment(key.last_used) if key.last_used else ""
-        rows.append((key.id, str(who), who.tenant, ", ".join(who.roles), moment(key.expires), used))
-    print_table(("id", "principal", "tenant", "roles", "expires", "last used"), rows)
+        who = {"principal": key.principal, "tenant": key.principal.tenant, "roles": list(key.principal.roles)}
+        rows.append({"id": key.id, **who, "expires": key.expires, "last_used": key.last_used or None})
+    print_rows(rows, "There are no sessions." if sessions else "There are no keys.")
 
 
-@command.command(cls=Command, epilog=epilog("coterie api-keys revoke shop:app 3f9c2a7d1e6b8045"))
-@target
-@click.argument(
-    "id", callback=lambda _, __, text: text.removeprefix("ck_")[:16]
-)  # Keeps secrets out of logs.
-@_sessions
-@engine_options
-@as_json
-def revoke(target: str, id: str, sessions: bool, json_: bool, **options: Any) -> None:  # noqa: A002
-    """Revoke a key. All nodes refuse it from the next request on."""
-    app, config, _ = load(target, options)
-    with_runtime(
-        app, config, lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").revoke(id)
-    )
-    if json_:
-        print_json({"revoked": id})
-    else:
-        echo(f"revoked {id}")
+@command("api-keys revoke")
+def revoke(program: Program, id: _KeyId, *, sessions: _Sessions = False) -> None:  # noqa: A002
+    """Revoke a key. All nodes refuse it from the next request on.
+
+    Examples:
+        coterie api-keys revoke shop:app 3f9c2a7d1e6b8045
+    """
+    program.run(lambda runtime: ApiKeys(runtime, "session" if sessions else "API key").revoke(id))
+    program.report(f"revoked {id}", revoked=id)
+
+
+@command("login")
+def login(program: Program, name: str, *, roles: Roles = (), url: str = "") -> None:
+    """Print a link that logs a browser in as user:NAME. It works once, within ten minutes.
+
+    Nodes accept it if coterie.toml has login = true in [gateway]. The user may see the gateway's pages.
+    The console needs --role coterie-observer to look, or --role coterie-operator to act.
+
+    Options:
+        --url: Where browsers reach the gateway; by default, the address of a node.
+
+    Examples:
+        coterie login shop:app ada
+        coterie login shop:app ada --role clerk --url https://shop.example
+    """
+    who = Principal("user", name, roles=(VIEWER.name, *checked_roles(program.app, roles)))
+
+    async def create_link(runtime: Runtime) -> str:
+        base = url or next((each.http for each in runtime.block(MembershipBlock).members if each.http), "")
+        if not base:
+            raise no_node(program.app, program.config, program.target)
+        return f"{base.rstrip('/')}/login#{await ApiKeys(runtime, 'login link').create(who, 600)}"
+
+    link = program.run(create_link)
+    program.report(link, link=link)

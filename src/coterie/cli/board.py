@@ -7,6 +7,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import click
+from rich import box
+from rich.live import Live
+from rich.spinner import Spinner
+from rich.table import Table
+from rich.text import Text
 
 from .output import console, echo, json_line, on_terminal
 from .supervisor import Child
@@ -22,14 +27,12 @@ class Board:
     def __init__(self, title: str, children: Sequence[Child], *, as_json: bool) -> None:
         self._children = children
         self._as_json = as_json
-        self._live: Any = None
+        self._live: Live | None = None
         self._console_shown = as_json
         if as_json:
             return
         echo(title)
         if on_terminal():
-            from rich.live import Live
-
             self._live = Live(self._table(running=True), console=console(), refresh_per_second=8)
             self._live.start()
 
@@ -55,8 +58,6 @@ class Board:
         if self._as_json:
             echo(json_line({"event": "output", "node": child.name, "pid": child.pid, "text": text}))
         elif self._live is not None:
-            from rich.text import Text
-
             line = Text.assemble((prefix, "dim"))
             line.append(Text.from_ansi(text))
             self._live.console.print(line)
@@ -78,12 +79,7 @@ class Board:
             self._live.update(self._table(running=False))
             self._live.stop()
 
-    def _table(self, *, running: bool) -> Any:
-        from rich import box
-        from rich.spinner import Spinner
-        from rich.table import Table
-        from rich.text import Text
-
+    def _table(self, *, running: bool) -> Table:
         table = Table("node", "state", "HTTP", "pid", "starts", "", box=box.SIMPLE_HEAD, pad_edge=False)
         for child in self._children:
             state = (

@@ -3,51 +3,46 @@
 from __future__ import annotations
 
 import sys
-
-import click
+from typing import Annotated
 
 from ..errors import InvalidArgument, most_similar
+from ..gateway.admin.registry import Cli
 from ..kernel.rules import Action
 from ..node import App
 from ..ports.context import Principal
 from ..security.permissions import Permissions
 from ..state.merged.maps import MergedMap
-from .api_keys import checked_roles, roles_option
-from .options import Command, as_json, epilog, load, target
+from .api_keys import Roles, checked_roles
+from .generator import Program, command
+from .options import as_json
 from .output import echo, print_json, print_table
 
-__all__ = ["command"]
+__all__ = ["can"]
 
 
-@click.command(
-    "can",
-    cls=Command,
-    epilog=epilog(
-        "coterie can shop:app user:ada@example.org Shop.buy",
-        "coterie can shop:app user:ada write stock --group staff",
-        "coterie can shop:app anonymous",
-    ),
-)
-@target
-@click.argument("principal")
-@click.argument("what", nargs=-1)
-@click.option("--group", "groups", multiple=True, help="A group that its token names. Repeatable.")
-@roles_option
-@as_json
-def command(
-    target: str,
+@command("can", (as_json,))
+def can(
+    program: Program,
     principal: str,
-    what: tuple[str, ...],
-    groups: tuple[str, ...],
-    roles: tuple[str, ...],
-    json_: bool,
+    what: tuple[str, ...] = (),
+    *,
+    groups: Annotated[tuple[str, ...], Cli("--group")] = (),
+    roles: Roles = (),
 ) -> None:
     """Say whether PRINCIPAL may do WHAT, and why. Exits with 1 if not. No node has to run.
 
     WHAT is a method, or an action and a name: read or write MAP, publish or subscribe TOPIC, start or manage
     WORKFLOW. Without WHAT, it lists everything.
+
+    Options:
+        --group: A group that its token names. Repeatable.
+
+    Examples:
+        coterie can shop:app user:ada@example.org Shop.buy
+        coterie can shop:app user:ada write stock --group staff
+        coterie can shop:app anonymous
     """
-    app, _, _ = load(target, {})
+    app = program.app
     kind, _, name = principal.partition(":")
     if principal != "anonymous" and not (name and kind in {"user", "service", "cert", "app"}):
         hint = "write user:NAME, service:NAME, cert:NAME, app:NAME or anonymous"
@@ -62,7 +57,7 @@ def command(
     answers = {
         each: permissions.explain(who, *operations[each]) for each in ([asked] if asked else operations)
     }
-    if json_:
+    if program.json:
         print_json({each: {"answer": answer, "reasons": why} for each, (answer, why) in answers.items()})
     elif asked:
         echo("\n  ".join((answers[asked][0], *answers[asked][1])))

@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 import click
+from rich.text import Text
 
 from ..errors import InvalidArgument
 from ..testing.history import MODELS, History, Interval, Verdict, check, decode_history, read_history
@@ -92,8 +93,6 @@ def _pair(text: str) -> tuple[str, Any]:
 
 
 def _print(verdict: Verdict, history: History, file: str) -> None:
-    from rich.text import Text
-
     what = f"{file}: {verdict.checked:,} operations, model {verdict.model}"
     status = f"{verdict.status} ({verdict.anomaly})" if verdict.anomaly else verdict.status
     console().print(

@@ -8,66 +8,37 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
-
-import click
+from typing import Annotated
 
 from ..errors import InvalidArgument
+from ..gateway.admin.registry import Cli
 from ..gateway.admin.text import counted
 from ..node import NodeConfig
 from ..node.data import Difference, EngineData, Source, compare, export_data, import_data, open_data
 from ..node.data_file import DataFile
 from .data_replicas import compare_replicas, importing_replica, local_replicas
-from .options import (
-    SOURCE_VARIABLE,
-    Command,
-    Group,
-    as_json,
-    audit_command,
-    engine_options,
-    epilog,
-    load,
-    run_async,
-    target,
-)
-from .output import echo, print_json
+from .generator import File, Program, command
+from .options import SOURCE_VARIABLE, audit_command, run_async
+from .output import echo, pick
 
-__all__ = ["command"]
+__all__ = ["compare_", "export", "import_"]
 
-_source = click.argument("source", metavar="FILE|URL", envvar=SOURCE_VARIABLE)
-_engine_only = click.option("--engine-only", is_flag=True, help="Leave out eventual and causal maps.")
+_Source = Annotated[str, Cli(metavar="FILE|URL", variable=SOURCE_VARIABLE)]
+_EngineOnly = Annotated[bool, Cli(help="Leave out eventual and causal maps.")]
 
 
-@click.group("data", cls=Group)
-def command() -> None:
-    """Move the data of an app to another engine, or keep it in a file.
-
-    That is all that its maps, sequences, schedules and configurations hold, the replies of idempotent calls,
-    and topics. Locks and memberships end with the nodes that hold them. Eventual and causal maps are not
-    in the engine: they go between a file and the nodes' folder, --data.
-    """
-
-
-@command.command(
-    "export",
-    cls=Command,
-    epilog=epilog(
-        "coterie data export examples/shop.py shop.data",
-        "coterie data export examples/shop.py shop.data --engine nats://host:4222 --json",
-    ),
-)
-@target
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@_engine_only
-@engine_options
-@as_json
-def export(target: str, file: Path, engine_only: bool, json_: bool, **options: Any) -> None:
+@command("data export")
+def export(program: Program, file: File, *, engine_only: _EngineOnly = False) -> None:
     """Write the data of TARGET to a new FILE, and check that the two are the same.
 
     Stop the nodes before, so that no transaction is in the file by half. An export that was interrupted goes
     on where it was.
+
+    Examples:
+        coterie data export examples/shop.py shop.data
+        coterie data export examples/shop.py shop.data --engine nats://host:4222 --json
     """
-    app, config, _ = load(target, options)
+    app, config = program.app, program.config
 
     async def body() -> Difference:
         async with open_data(app.name, config, source=True) as data:
@@ -78,30 +49,17 @@ def export(target: str, file: Path, engine_only: bool, json_: bool, **options: A
                 found = await export_data(data, file, _Progress("exported"), merged.records())
                 return dataclasses.replace(found, keys=len(merged))
 
-    _print(run_async(body()), f"exported to {file}", json_=json_)
+    _report(program, run_async(body()), f"exported to {file}")
 
 
-@command.command(
-    "import",
-    cls=Command,
-    epilog=epilog(
-        "coterie data import examples/shop.py shop.data --engine postgresql://host/shop",
-        "# from an engine that is in use, with a stop of seconds:",
-        "coterie data import examples/shop.py sqlite:///.coterie/shop.db --engine nats://host --running",
-        "# stop the nodes",
-        "coterie data import examples/shop.py sqlite:///.coterie/shop.db --engine nats://host",
-        "# start the nodes with --engine nats://host",
-    ),
-)
-@target
-@_source
-@click.option("--running", is_flag=True, help="Nodes still use the source. Import once more without this.")
-@click.option("--replace", is_flag=True, help="Delete other data of TARGET that the engine has.")
-@_engine_only
-@engine_options
-@as_json
+@command("data import")
 def import_(
-    target: str, source: str, running: bool, replace: bool, engine_only: bool, json_: bool, **options: Any
+    program: Program,
+    source: _Source,
+    *,
+    running: bool = False,
+    replace: bool = False,
+    engine_only: _EngineOnly = False,
 ) -> None:
     """Bring the data of TARGET from a file, or from the engine at a URL, to the engine of --engine.
 
@@ -110,8 +68,20 @@ def import_(
 
     Other users of the machine can see command lines. Put URLs with a password into the environment:
     COTERIE_SOURCE for the source, COTERIE_ENGINE for the engine.
+
+    Options:
+        --running: Nodes still use the source. Import once more without this.
+        --replace: Delete other data of TARGET that the engine has.
+
+    Examples:
+        coterie data import examples/shop.py shop.data --engine postgresql://host/shop
+        # from an engine that is in use, with a stop of seconds:
+        coterie data import examples/shop.py sqlite:///.coterie/shop.db --engine nats://host --running
+        # stop the nodes
+        coterie data import examples/shop.py sqlite:///.coterie/shop.db --engine nats://host
+        # start the nodes with --engine nats://host
     """
-    app, config, _ = load(target, options)
+    app, config = program.app, program.config
     if source in {config.engine, config.store}:
         raise InvalidArgument("the source is the engine itself", hint="name another one with --engine URL")
 
@@ -137,30 +107,20 @@ def import_(
             return found
 
     found = run_async(body())
-    _print(
-        found, "copied; stop the nodes, and import again to finish" if running else "imported", json_=json_
-    )
+    _report(program, found, "copied; stop the nodes, and import again to finish" if running else "imported")
 
 
-@command.command(
-    "compare",
-    cls=Command,
-    epilog=epilog(
-        "coterie data compare examples/shop.py shop.data",
-        "coterie data compare examples/shop.py sqlite:///old.db --engine postgresql://host/shop",
-    ),
-)
-@target
-@_source
-@_engine_only
-@engine_options
-@as_json
-def compare_(target: str, source: str, engine_only: bool, json_: bool, **options: Any) -> None:
+@command("data compare")
+def compare_(program: Program, source: _Source, *, engine_only: _EngineOnly = False) -> None:
     """Say how the data of TARGET differs from a file, or from the engine at a URL; exit with 1 if it does.
 
     A file is checked first. Nothing is changed.
+
+    Examples:
+        coterie data compare examples/shop.py shop.data
+        coterie data compare examples/shop.py sqlite:///old.db --engine postgresql://host/shop
     """
-    app, config, _ = load(target, options)
+    app, config = program.app, program.config
 
     async def body() -> Difference:
         async with (
@@ -182,7 +142,7 @@ def compare_(target: str, source: str, engine_only: bool, json_: bool, **options
         if found
         else "the same"
     )
-    _print(found, words, json_=json_)
+    _report(program, found, words)
     if found:
         sys.exit(1)
 
@@ -221,9 +181,6 @@ def _amount(found: Difference) -> str:
     return " and ".join(parts + [counted(found.keys, "replicated key")] * bool(found.keys))
 
 
-def _print(found: Difference, words: str, *, json_: bool) -> None:
-    if json_:
-        names = ("entries", "records", "missing", "extra", *["keys"] * bool(found.keys))
-        print_json({name: getattr(found, name) for name in names})
-    else:
-        echo(f"{_amount(found)}: {words}")
+def _report(program: Program, found: Difference, words: str) -> None:
+    facts = pick(found, "entries records missing extra" + " keys" * bool(found.keys))
+    program.report(f"{_amount(found)}: {words}", **facts)

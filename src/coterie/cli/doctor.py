@@ -7,7 +7,7 @@ import shutil
 import sys
 import textwrap
 import time
-from typing import Any
+from typing import Annotated, Literal
 
 import click
 import msgspec
@@ -17,60 +17,49 @@ from ..gateway.admin.checks import CHECKS
 from ..gateway.admin.cluster import TIMEOUT_S
 from ..gateway.admin.diagnosis import Finding, finding
 from ..gateway.admin.doctor import Diagnosis, doctor
+from ..gateway.admin.registry import Cli
 from ..kernel import Runtime
-from .options import Command, as_json, engine_options, epilog, load, target, with_runtime
+from .generator import Program, command
 from .output import echo, print_json, visible
 
-__all__ = ["command"]
+__all__ = ["diagnose"]
 
 _COLOURS = {"critical": "red", "warning": "yellow", "healing": "green"}
 _MARGIN = " " * 10
 
 
-@click.command(
-    "doctor",
-    cls=Command,
-    epilog=epilog(
-        "coterie doctor examples/shop.py",
-        "coterie doctor shop:app --ignore engine_without_sync",
-        "coterie doctor shop:app --fail-on critical --json   # for a monitoring check",
-    ),
-)
-@target
-@click.option(
-    "--ignore",
-    multiple=True,
-    type=click.Choice(sorted(CHECKS)),
-    metavar="CHECK",
-    help="Leave out this check.",
-)
-@click.option(
-    "--fail-on",
-    type=click.Choice(["warning", "critical"]),
-    default="warning",
-    show_default=True,
-    help="Exit with 1 if a finding is at least this urgent.",
-)
-@engine_options
-@as_json
-def command(target: str, ignore: tuple[str, ...], fail_on: str, json_: bool, **options: Any) -> None:
-    """Say what is wrong with the app TARGET now, most urgent first, with a command that helps.
+@command("doctor")
+def diagnose(
+    program: Program,
+    *,
+    ignore: Annotated[tuple[str, ...], Cli(choices=tuple(sorted(CHECKS)))] = (),
+    fail_on: Literal["warning", "critical"] = "warning",
+) -> None:
+    """Say what is wrong now, most urgent first, with a command that helps.
 
-    It asks every node and reads the engine. The exit code is 1 if something needs you.
+    It asks every node of TARGET and reads the engine. The exit code is 1 if something needs you.
+
+    Options:
+        --ignore CHECK: Leave out this check.
+        --fail-on: Exit with 1 if a finding is at least this urgent.
+
+    Examples:
+        coterie doctor examples/shop.py
+        coterie doctor shop:app --ignore engine_without_sync
+        coterie doctor shop:app --fail-on critical --json   # for a monitoring check
     """
-    app, config, _ = load(target, options)
     try:
-        found = with_runtime(app, config, _examine)
+        found = program.run(_examine)
     except (Unavailable, DeadlineExceeded) as error:
         summary = f"This machine cannot reach the engine: {error.message}"
         found = Diagnosis(time.time(), 0, [finding("engine_unreachable", summary)])
     findings = [
-        msgspec.structs.replace(each, command=each.command.replace("TARGET", shlex.quote(target), 1))
+        msgspec.structs.replace(each, command=each.command.replace("TARGET", shlex.quote(program.target), 1))
         for each in found.findings
         if each.check not in ignore
     ]
-    if json_:
-        print_json(msgspec.to_builtins(msgspec.structs.replace(found, findings=findings)))
+    if program.json:
+        print_json(msgspec.structs.replace(found, findings=findings))
     else:
         _show(findings, found.nodes)
     if any(each.urgency in {"critical", fail_on} for each in findings):

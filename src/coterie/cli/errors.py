@@ -1,90 +1,66 @@
-"""`coterie errors`: the recent errors of all nodes, grouped."""
+"""`coterie errors` and `coterie log-level`: what the nodes have logged, and what they are to log."""
 
 from __future__ import annotations
 
 import time
 from functools import partial
-from typing import Any
+from typing import Annotated
 
 import click
 import msgspec
 
-from ..errors import NotFound
-from ..gateway.admin.cluster import members_of
-from ..gateway.admin.logs import Errors, errors
-from ..kernel import Runtime
+from ..errors import InvalidArgument, NotFound
+from ..gateway.admin.logs import For, errors, log_levels, set_log_level
+from ..gateway.admin.registry import Cli
 from ..kernel.telemetry.logs import ErrorGroup
-from .options import Command, as_json, engine_options, epilog, load, no_node, seconds, target, with_runtime
-from .output import echo, moment, print_json, print_table, span, visible
+from .generator import Program, command
+from .output import Row, echo, moment, note, pick, print_json, print_rows, span, visible
 
-__all__ = ["command"]
+__all__ = ["log_level", "recent_errors"]
 
 
-@click.command(
-    "errors",
-    cls=Command,
-    epilog=epilog(
-        "coterie errors examples/shop.py",
-        "coterie errors shop:app 5d41402a        # one group, with its traceback and traces",
-        "coterie errors shop:app --since 7d --json",
-    ),
-)
-@target
-@click.argument("id_", metavar="[ID]", default="")
-@click.option(
-    "--since",
-    default="1h",
-    show_default=True,
-    callback=partial(seconds, most="366d"),
-    metavar="TIME",
-    help="Only groups that occurred within this time.",
-)
-@engine_options
-@as_json
-def command(target: str, id_: str, since: float, json_: bool, **options: Any) -> None:
-    """Show the errors that the nodes of TARGET have logged, grouped by type and line of code.
+@command("errors")
+def recent_errors(
+    program: Program, id_: str = "", *, since: Annotated[float, Cli(time=("1s", "366d"))] = 3600
+) -> None:
+    """Show the errors that the nodes have logged, grouped by type and line of code.
 
     ID is that of a group, or of a recent request or trace. Nodes keep errors in memory, until they restart.
+
+    Options:
+        --since: Only groups that occurred within this time.
+
+    Examples:
+        coterie errors examples/shop.py
+        coterie errors shop:app 5d41402a        # one group, with its traceback and traces
+        coterie errors shop:app --since 7d --json
     """
-    app, config, _ = load(target, options)
-
-    async def ask(runtime: Runtime) -> Errors:
-        if not members_of(runtime):
-            raise no_node(app, config, target)
-        return await errors(runtime, since_s=since)
-
-    found = with_runtime(app, config, ask)
+    found, target = program.ask(partial(errors, since_s=since)), program.target
     if found.silent:
-        echo(f"note:  the errors of {', '.join(found.silent)} are missing: no answer", err=True)
+        note(f"the errors of {', '.join(found.silent)} are missing: no answer")
     if found.dropped:
-        echo(f"note:  {found.dropped:,} older groups had to make room for these", err=True)
+        note(f"{found.dropped:,} older groups had to make room for these")
     groups = [each for each in found.groups if id_ in {"", each.id, *each.requests, *each.traces}]
     if id_ and not groups:
         raise NotFound(
             f"no error of the last {span(since)} has the id {id_!r}", hint=f"coterie errors {target}"
         )
-    if json_:
-        print_json(msgspec.to_builtins(msgspec.structs.replace(found, groups=groups)))
+    if program.json:
+        print_json(msgspec.structs.replace(found, groups=groups))
     elif id_:
         for group in groups:
             _show(group, target)
     elif groups:
-        print_table(("id", "count", "last", "nodes", "where", "message"), map(_row, groups))
+        print_rows(map(_row, groups))
         echo("For a traceback: " + click.style(f"coterie errors {target} {groups[0].id}", fg="cyan"))
     else:
         echo(f"No errors in the last {span(since)}.")
 
 
-def _row(group: ErrorGroup) -> tuple[str, ...]:
-    nodes = ", ".join(group.nodes) if len(group.nodes) < 3 else f"{len(group.nodes)} nodes"
-    return (
-        group.id,
-        f"{group.count:,}",
-        f"{span(time.time() - group.last)} ago",
-        nodes,
-        group.where,
-        group.message,
-    )
+def _row(group: ErrorGroup) -> Row:
+    nodes = list(group.nodes) if len(group.nodes) < 3 else f"{len(group.nodes)} nodes"
+    last = f"{span(time.time() - group.last)} ago"
+    return {**pick(group, "id count"), "last": last, "nodes": nodes, **pick(group, "where message")}
 
 
 def _show(group: ErrorGroup, target: str) -> None:
@@ -100,3 +76,32 @@ def _show(group: ErrorGroup, target: str) -> None:
         echo(f"{name:9}{visible(value)}")
     for line in group.traceback.splitlines():
         echo(f"  | {visible(line)}")
+
+
+@command("log-level")
+def log_level(program: Program, levels: str = "", *, for_s: For = 900, node: str = "") -> None:
+    """Show the log levels of the running nodes, or change them to LEVELS for a while.
+
+    The configured levels return when the time is up, when a node restarts, or with the LEVELS `reset`.
+    Times are UTC.
+
+    Options:
+        --node NAME: Change only this node.
+
+    Examples:
+        coterie log-level shop:app
+        coterie log-level shop:app info
+        coterie log-level shop:app coterie.topics=debug,shop=info --node shop-2 --for 5m
+        coterie log-level shop:app reset
+    """
+    if node and not levels:
+        hint = f"coterie log-level {program.target} debug --node {node}"
+        raise InvalidArgument("--node needs the levels to set", hint=hint)
+    found = program.ask(
+        partial(set_log_level, levels=levels, for_s=for_s, node=node) if levels else log_levels
+    )
+    if program.json:
+        print_json(found)
+    else:
+        silent = [{"node": name, "levels": "no answer"} for name in found.silent]
+        print_rows([*(pick(each, "node levels until") for each in found.nodes), *silent])

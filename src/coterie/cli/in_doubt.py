@@ -3,106 +3,75 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TypeVar
 
-import click
 import msgspec
 
 from ..errors import NotFound
-from ..node import App, NodeConfig
-from ..ports.context import current
 from ..state.strong.two_phase import Coordinator, GlobalTransaction
-from .options import Command, ListGroup, as_json, connected, engine_options, epilog, load, run_async, target
-from .output import echo, moment, print_json, print_table
+from .generator import Program, command
+from .output import Row, echo, pick, print_json, print_rows
 
-__all__ = ["command"]
-
-
-@click.group("in-doubt", cls=ListGroup, invoke_without_command=False)
-def command() -> None:
-    """Show the transactions over several databases that have yet to end.
-
-    `coterie in-doubt TARGET` lists them.
-    """
+__all__ = ["forget", "list_transactions"]
 
 
-async def _with_coordinator(
-    app: App, config: NodeConfig, body: Callable[[Coordinator], Awaitable[None]]
-) -> None:
-    if not app.databases:
-        raise NotFound(f"the app {app.name!r} declares no other databases", hint="app.database declares one")
-    async with connected(app, config):
-        await body(current().bindings[Coordinator])
+T = TypeVar("T")
 
 
-@command.command(
-    "list",
-    cls=Command,
-    epilog=epilog("coterie in-doubt shop:app", "coterie in-doubt shop:app --json"),
-)
-@target
-@engine_options
-@as_json
-def list_(target: str, json_: bool, **options: Any) -> None:
+def _run(program: Program, body: Callable[[Coordinator], Awaitable[T]]) -> T:
+    if not program.app.databases:
+        raise NotFound(
+            f"the app {program.app.name!r} declares no other databases", hint="app.database declares one"
+        )
+    return program.run(lambda runtime: body(runtime.bindings[Coordinator]))
+
+
+@command("in-doubt list")
+def list_transactions(program: Program) -> None:
     """List the transactions in doubt, and what keeps them. Times are UTC.
 
     It also asks the databases for transactions of this app that nobody here knows.
+
+    Examples:
+        coterie in-doubt shop:app
+        coterie in-doubt shop:app --json
     """
-    app, config, _ = load(target, options)
 
-    async def body(here: Coordinator) -> None:
-        records, unknown = await here.records(), await here.unknown()
-        if json_:
-            transactions = [{"id": id_} | msgspec.to_builtins(each) for id_, each in records.items()]
-            others = [{"database": database, "name": name} for database, name in unknown]
-            print_json({"transactions": transactions, "unknown": others})
-            return
-        if records:
-            print_table(
-                ("id", "function", "node", "began", "databases", "state"),
-                [_row(id_, record) for id_, record in records.items()],
-            )
-        elif not unknown:
-            echo("Nothing is in doubt.")
-        for database, name in unknown:
-            echo(
-                f"{database}: nobody here knows the prepared transaction {name}. If no other cluster does, "
-                f"end it there: ROLLBACK PREPARED '{name}'"
-            )
+    async def read(here: Coordinator) -> tuple[dict[str, GlobalTransaction], list[tuple[str, str]]]:
+        return await here.records(), await here.unknown()
 
-    run_async(_with_coordinator(app, config, body))
+    records, unknown = _run(program, read)
+    if program.json:
+        transactions = [{"id": id_} | msgspec.to_builtins(each) for id_, each in records.items()]
+        others = [{"database": database, "name": name} for database, name in unknown]
+        print_json({"transactions": transactions, "unknown": others})
+        return
+    print_rows(map(_row, records, records.values()), "" if unknown else "Nothing is in doubt.")
+    for database, name in unknown:
+        echo(
+            f"{database}: nobody here knows the prepared transaction {name}. If no other cluster does, "
+            f"end it there: ROLLBACK PREPARED '{name}'"
+        )
 
 
-def _row(id_: str, record: GlobalTransaction) -> tuple[tuple[str, str] | str, ...]:
-    state = {None: "is not decided", True: "commits", False: "rolls back"}[record.commit]
-    return (
-        id_,
-        record.name,
-        record.node,
-        moment(record.began),
-        ", ".join(record.branches),
-        (record.error, "red") if record.error else (state, "yellow"),
-    )
+def _row(id_: str, record: GlobalTransaction) -> Row:
+    decision = {None: "is not decided", True: "commits", False: "rolls back"}[record.commit]
+    state = (record.error, "red") if record.error else (decision, "yellow")
+    return {
+        "id": id_,
+        "function": record.name,
+        **pick(record, "node began"),
+        "databases": list(record.branches),
+        "state": state,
+    }
 
 
-@command.command(
-    "forget",
-    cls=Command,
-    epilog=epilog("coterie in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV"),
-)
-@target
-@click.argument("id")
-@engine_options
-@as_json
-def forget(target: str, id: str, json_: bool, **options: Any) -> None:  # noqa: A002 - click names it so
-    """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data before."""
-    app, config, _ = load(target, options)
+@command("in-doubt forget")
+def forget(program: Program, id: str) -> None:  # noqa: A002 - the audit log names it so
+    """Forget the transaction ID, which somebody had ended by hand in one database. Mend the data before.
 
-    async def body(here: Coordinator) -> None:
-        await here.forget(id)
-        if json_:
-            print_json({"forgotten": id})
-        else:
-            echo(f"{id} is forgotten.")
-
-    run_async(_with_coordinator(app, config, body))
+    Examples:
+        coterie in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV
+    """
+    _run(program, lambda here: here.forget(id))
+    program.report(f"{id} is forgotten.", forgotten=id)

@@ -28,48 +28,26 @@ EXIT_CODES = {
 _NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 """Errors of writing, which do not name the file."""
 
-# Imported when used: `coterie call` should not wait for what only `coterie up` needs.
-_COMMANDS = {
-    "run": ("run", "Run one node of an app."),
-    "up": ("up", "Run several nodes of an app on this machine."),
-    "call": ("call", "Call a method of a service."),
-    "status": ("status", "Show which nodes run, and how they are."),
-    "trace": ("trace", "List recent traces, or show one across all nodes."),
-    "doctor": ("doctor", "Say what is wrong now, most urgent first, and what helps."),
-    "errors": ("errors", "Show the recent errors of all nodes, grouped."),
-    "log-level": ("log_level", "Show or change what running nodes log."),
-    "top": ("top", "Show the load of nodes, methods, topics and workflows, live."),
-    "map": ("maps", "Read, write and watch the entries of a map."),
-    "maps": ("replicas", "Show all maps, and how far their replicas agree."),
-    "edges": ("edges", "Show the edge nodes: which are connected, and what they sync."),
-    "data": ("data", "Move the data of an app to another engine, or keep it in a file."),
-    "rekey": ("rekey", "Re-encrypt stored values after a key rotation."),
-    "locks": ("locks", "Show who holds and waits for locks, and who waits for whom."),
-    "jobs": ("jobs", "Show what is scheduled: when it is due, who runs it, and what became of it."),
-    "workflows": ("workflows", "Show the runs of workflows, and cancel them or let them go on."),
-    "topics": ("topics", "Show topics and who reads them; publish, read, and replay dead letters."),
-    "actors": ("actors", "Show where actors live, which are hot, and their reminders."),
-    "in-doubt": ("in_doubt", "Show transactions over several databases that have yet to end."),
-    "check": ("check", "Show whether a new version can run beside the old one."),
-    "check-history": ("check_history", "Check a recorded history against a model."),
-    "sim": ("sim", "Try a program in many universes of faults."),
-    "demo": ("demo.command", "Watch strong, eventual and causal maps during a partition."),
-    "verify": ("verify", "Hold a real engine under faults against its promises."),
-    "lab": ("lab", "Run clusters of real engines on this machine."),
-    "key": ("key", "Make a cluster key, with which nodes on several hosts connect by mutual TLS."),
-    "ca": ("ca", "Issue, revoke and roll the certificates of hosts."),
-    "can": ("can", "Say what a principal may do, and why."),
-    "api-keys": ("api_keys", "Create, list and revoke API keys."),
-    "login": ("login", "Print a link that logs a browser in."),
-    "audit": ("audit", "Show and verify the audit log."),
-    "config": ("config", "Show each setting and where it came from."),
-    "chaos": ("chaos", "Kill, pause or partition nodes of `coterie up --chaos`."),
-    "breakers": ("breakers", "Show the circuit breakers that are open."),
-    "policies": ("policies", "Show under which policy each method is called."),
+_MODULES = {
+    "run": "run",
+    "up": "up",
+    "sim": "sim",
+    "check": "check",
+    "check-history": "check_history",
+    "verify": "verify",
+    "lab": "lab",
+    "demo": "demo.command",
+    "key": "key",
 }
+"""The modules of all commands but the operators'. Each is imported when used: a node needs no simulator."""
 
 
-class _Lazy(Group):
+def _operators() -> dict[str, click.Command]:
+    commands: dict[str, click.Command] = importlib.import_module(".operators", __package__).commands()
+    return commands
+
+
+class _Root(Group):
     def invoke(self, ctx: click.Context) -> object:
         try:
             return super().invoke(ctx)
@@ -79,18 +57,22 @@ class _Lazy(Group):
             raise
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(_COMMANDS)
+        return [*_MODULES, *sorted(_operators())]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _COMMANDS:
-            return None
-        module = importlib.import_module(f".{_COMMANDS[cmd_name][0]}", __package__)
+        if cmd_name not in _MODULES:
+            return _operators().get(cmd_name)
+        module = importlib.import_module(f".{_MODULES[cmd_name]}", __package__)
         command: click.Command = module.command
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in _COMMANDS.items()])
+        for title, names in (("Commands", [*_MODULES]), ("Commands for operators", sorted(_operators()))):
+            commands = {name: self.get_command(ctx, name) for name in names}
+            with formatter.section(title):
+                formatter.write_dl(
+                    [(name, each.get_short_help_str(200)) for name, each in commands.items() if each]
+                )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Exit codes"):
@@ -108,7 +90,7 @@ _EXAMPLES = """Examples:
 
 
 @click.group(
-    cls=_Lazy,
+    cls=_Root,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(package_name="coterie", message="coterie %(version)s")

@@ -22,6 +22,8 @@ from ..node import App, Connection, NodeConfig, connect, load_app
 from ..node.settings import Setting, resolve
 from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
+from ..ports.system import SystemClock, SystemEntropy
+from ..security.audit import START, AuditChain
 from .output import echo
 from .program import program_error
 
@@ -165,7 +167,7 @@ REMOVED_COMMANDS = {
 """The commands that no longer exist, each with what to use instead."""
 
 
-class Group(click.Group):
+class Group(click.Group, Command):
     """A group of commands that knows what a mistyped one may have been."""
 
     def resolve_command(
@@ -173,8 +175,8 @@ class Group(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if (command := f"{ctx.command_path} {args[0]}") in REMOVED_COMMANDS:
             raise InvalidArgument(f"`{command}` was removed", hint=REMOVED_COMMANDS[command])
-        names = self.list_commands(ctx)
-        if args[0] not in names and not args[0].startswith("-"):
+        if self.get_command(ctx, args[0]) is None and not args[0].startswith("-"):
+            names = self.list_commands(ctx)
             near = most_similar(args[0], names)
             hint = f"Did you mean {near!r}?" if near else f"There are: {', '.join(names)}."
             raise click.UsageError(f"No such command {args[0]!r}. {hint}", ctx)
@@ -313,9 +315,6 @@ async def audit_command(store: Store, app: str, *, create: bool = False) -> None
     context = click.get_current_context(silent=True)
     if context is None or context.command.name in _UNAUDITED:
         return
-    from ..ports.system import SystemClock, SystemEntropy
-    from ..security.audit import START, AuditChain
-
     log = AuditChain(store, app, clock=SystemClock(), entropy=SystemEntropy())
     if not create and _AUDIT_DETAILS not in context.meta and await log.head() == START:
         return

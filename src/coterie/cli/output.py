@@ -8,23 +8,28 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
+from typing import Any, TypeAlias
 
 import click
 import msgspec
+from rich import box
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
 
 from ..errors import CoterieError, InvalidArgument, RemoteError
 from ..gateway.admin.text import moment, span
+from ..node import App
 from .program import ProgramError
 
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from ..node import App
-
 __all__ = [
+    "Cell",
     "Declared",
+    "Row",
+    "advise",
     "console",
     "declared",
     "echo",
@@ -33,9 +38,12 @@ __all__ = [
     "forget_reader",
     "json_line",
     "moment",
+    "note",
     "on_terminal",
+    "pick",
     "print_json",
     "print_line",
+    "print_rows",
     "print_table",
     "prints_unicode",
     "span",
@@ -44,6 +52,19 @@ __all__ = [
     "visible",
 ]
 
+Cell: TypeAlias = tuple[str, str] | str
+"""A text, perhaps with its style."""
+Row: TypeAlias = Mapping[str, object]
+"""The values of a row by the names of their columns: see `print_rows`."""
+
+_STATES = {
+    "green": {"done", "holds", "on", "ready", "serving", "up"},
+    "cyan": {"due", "running"},
+    "yellow": {"away", "draining", "missed", "parked", "skipped", "waits"},
+    "red": {"active", "cancelled", "crashed", "failed", "unreachable"},
+    "dim": {"over", "stopped"},
+}
+"""The style of a state, by its first word."""
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _FOLDABLE = 4
 """Tables of more columns are unreadable when their cells are folded."""
@@ -56,14 +77,22 @@ def on_terminal() -> bool:
 
 def console() -> Console:
     """Return a rich console on standard output."""
-    from rich.console import Console
-
     return Console(highlight=False, force_terminal=on_terminal())
 
 
 def echo(text: str, *, err: bool = False) -> None:
     """Print a line, at once: with its styles on a terminal, unless NO_COLOR (no-color.org) is set."""
     click.echo(text, err=err, color=False if os.environ.get("NO_COLOR") else None)
+
+
+def note(text: str) -> None:
+    """Tell a person something beside the result, on standard error."""
+    echo(click.style("note:  ", fg="yellow") + visible(text), err=True)
+
+
+def advise(text: str, *, err: bool = False) -> None:
+    """Tell a person what to try next."""
+    echo(click.style("try:   ", fg="cyan") + _visible_lines(text), err=err)
 
 
 def visible(text: str) -> str:
@@ -132,7 +161,52 @@ def _print(text: str) -> None:
         raise
 
 
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[tuple[str, str] | str]]) -> None:
+def pick(value: object, names: str) -> dict[str, object]:
+    """Return attributes of `value` as a row. Their `names` have spaces between them."""
+    return {name: getattr(value, name) for name in names.split()}
+
+
+def print_rows(rows: Iterable[Row], empty: str = "") -> None:
+    """Print values as a table for people, or the sentence `empty` if there are no rows.
+
+    The name of a column says how to read its numbers: `took_s` is a duration and `calls_per_s` a rate. Any
+    other float is a time, in seconds since 1970. States have their colours, and a `Cell` stays as it is.
+    """
+    listed = list(rows)
+    if not listed:
+        if empty:
+            echo(empty)
+        return
+    names = max((list(row) for row in listed), key=len)
+    headings = [name.replace("_per_s", "/s").removesuffix("_s").replace("_", " ") for name in names]
+    print_table(headings, ([_cell(name, row.get(name)) for name in names] for row in listed))
+
+
+def _cell(column: str, value: object) -> Cell:
+    match value:
+        case None | False:
+            return ""
+        case True:
+            return "yes"
+        case (str(text), str(style)) if isinstance(value, tuple):
+            return text, style
+        case list():
+            return ", ".join(map(str, value))
+        case int() | float() if column.endswith("_per_s"):
+            return f"{value:,.1f}".removesuffix(".0")
+        case int() | float() if column.endswith("_s"):
+            return span(value)
+        case int():
+            return f"{value:,}"
+        case float():
+            return moment(value)
+    text = str(value.value if isinstance(value, Enum) else value)
+    if column not in {"state", "status", "outcome"}:
+        return text
+    return text, next((style for style, words in _STATES.items() if text.partition(" ")[0] in words), "")
+
+
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -> None:
     """Print a table. A cell is its text, or the text and its style.
 
     Without a terminal nothing is cut off or wrapped: whoever reads a file or a pipe wants all of it.
@@ -143,11 +217,6 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[tuple[str, str] 
     if not on_terminal():
         _print_plain([list(columns), *_texts(cells)])
         return
-    from rich import box
-    from rich.cells import cell_len
-    from rich.table import Table
-    from rich.text import Text
-
     screen = console()
     widths = [max(map(cell_len, column)) for column in zip(columns, *_texts(cells), strict=True)]
     if len(columns) > _FOLDABLE and sum(widths) + 3 * len(widths) > screen.width:
@@ -223,10 +292,10 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
     elif isinstance(error, Declared):
         message = f"{error.name}: {message}" if message else error.name
     echo(click.style("error: ", fg="red", bold=True) + _visible_lines(message), err=True)
-    for note in getattr(error, "__notes__", ()):
-        echo(f"       {_visible_lines(note)}", err=True)
+    for line in getattr(error, "__notes__", ()):
+        echo(f"       {_visible_lines(line)}", err=True)
     if error.hint:
-        echo(click.style("try:   ", fg="cyan") + _visible_lines(error.hint), err=True)
+        advise(error.hint, err=True)
     trace = _visible_lines(_trace(error))
     if trace:
         echo(click.style(trace, dim=True), err=True)

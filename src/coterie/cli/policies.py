@@ -4,40 +4,33 @@ from __future__ import annotations
 
 from typing import Any
 
-import click
 import msgspec
 
 from ..calls.resilience import AdaptiveLimitConfig
 from ..calls.services import Sourced
 from ..gateway.admin.services import Applied, policies_of, policy_text
-from .options import Command, as_json, epilog, load, target
+from .generator import Program, command
+from .options import as_json
 from .output import print_json, print_table
 
-__all__ = ["command"]
+__all__ = ["policies"]
 
 
-@click.command(
-    "policies",
-    cls=Command,
-    epilog=epilog(
-        "coterie policies examples/shop.py",
-        "coterie policies shop:app Shop.buy",
-        "coterie policies shop:app --json",
-    ),
-)
-@target
-@click.argument("method", required=False)
-@as_json
-def command(target: str, method: str | None, json_: bool) -> None:
-    """Show the policy under which each method of TARGET is called, or each value of one METHOD's.
+@command("policies", (as_json,))
+def policies(program: Program, method: str | None = None) -> None:
+    """Show the policy under which each method is called, or each value of one METHOD's.
 
     In code the nearest policy counts: that of the method, the service, the app, or the default one. Then
     coterie.toml replaces single values. A client with a policy of its own has lines of its own. Below the
     policy stands how much a node takes on: of the service, of the method, and the method's priority.
+
+    Examples:
+        coterie policies examples/shop.py
+        coterie policies shop:app Shop.buy
+        coterie policies shop:app --json
     """
-    app, config, _ = load(target, {})
-    found = policies_of(app, config, method)
-    if json_:
+    found = policies_of(program.app, program.config, method)
+    if program.json:
         print_json({name: _as_json(each) for name, each in found.items()})
     elif method in found:
         rows = [(name, policy_text(value), source) for name, value, source in found[method].values()]

@@ -1,18 +1,19 @@
-"""`coterie maps`: all maps of an app, and how their replicas are doing."""
+"""`coterie maps` and `coterie edges`: all maps of an app, and how their replicas are doing."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
 import shlex
+import time
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+from typing import Literal
 
 import click
 import msgspec
 from rich.filesize import decimal
 
+from ..edge.registry import EdgeRecord
 from ..errors import Conflict, Outcome, Unavailable
 from ..gateway.admin.edges import edges
 from ..gateway.admin.registry import find
@@ -21,13 +22,12 @@ from ..gateway.admin.replicas import (
     Comparison,
     MapHealth,
     Replication,
-    accept_replica,
     compare_replicas,
-    forget_replica,
     replication,
     survey,
 )
 from ..gateway.admin.text import counted, listed, span
+from ..gateway.admin.values import Limit
 from ..kernel import Runtime
 from ..node import App, NodeConfig, connect
 from ..node.data_file import check_new, write_replica
@@ -35,79 +35,47 @@ from ..state.merged.backup import new_backup, replicas_in, roster_in
 from ..state.merged.block import ReplicationBlock
 from ..state.merged.directories import replicas_directory
 from ..state.merged.maps import MergedMap
-from .edges import show_edges
-from .maps import command as entries
-from .options import (
-    Command,
-    ListGroup,
-    as_json,
-    engine_options,
-    epilog,
-    load,
-    run_async,
-    target,
-    tenant,
-    with_runtime,
-)
-from .output import echo, on_terminal, print_json, print_table, visible
+from .generator import File, Program, command, view
+from .options import as_json, engine_options, run_async, tenant
+from .output import Cell, advise, echo, note, on_terminal, print_json, print_rows, visible
 
-__all__ = ["command"]
+__all__ = ["backup", "compare", "list_edges", "list_maps"]
 
-_EXAMPLES = (
-    "coterie maps shop.py",
-    "coterie maps shop.py carts                # each replica of one map",
-    "coterie maps shop.py --json | jq .healthy",
-)
 _MAX_EDGES = 20
-Cell = tuple[str, str] | str
 
 
-@click.group("maps", cls=ListGroup, epilog=epilog(*_EXAMPLES, "coterie maps compare shop.py carts ada"))
-def command() -> None:
-    """Show the maps of an app, and how far their replicas agree.
-
-    The commands that read and write entries are those of `coterie map`.
-    """
-
-
-for _name in ("get", "put", "delete", "scan", "watch"):
-    command.add_command(entries.commands[_name])
-
-
-@command.command("list", cls=Command, epilog=epilog(*_EXAMPLES))
-@target
-@click.argument("name", required=False)
-@engine_options
-@as_json
-def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
+@command("maps list")
+def list_maps(program: Program, name: str | None = None) -> None:
     """Show the maps of TARGET and the nodes that replicate them, or each replica of the map NAME.
 
     "behind" is how many changes the slowest replica lacks, and "lag" the age of the oldest of them.
     "conflicts" counts keys with concurrent values, and "hints" the changes that wait for their owners.
+
+    Examples:
+        coterie maps shop.py
+        coterie maps shop.py carts                # each replica of one map
+        coterie maps shop.py --json | jq .healthy
     """
-    app, config, _ = load(target, options)
+    app, config, target = program.app, program.config, program.target
     try:
-        found, far = with_runtime(
-            app, config, lambda runtime: asyncio.gather(replication(runtime), edges(runtime))
-        )
+        found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), edges(runtime)))
     except Unavailable as error:
         if not app.declared(MergedMap) or not replicas_in(replicas_directory(app.name, config)):
             raise
-        note = f"{error.message}; asking the nodes that the replicas on this machine know"
-        echo(click.style("note:  ", fg="yellow") + visible(note), err=True)
+        note(f"{error.message}; asking the nodes that the replicas on this machine know")
         found, far = run_async(_without_engine(app, config)), []
     if name is not None:
         found = msgspec.structs.replace(
             found, maps=[find("map", name, {each.name: each for each in found.maps})]
         )
-    if json_:
+    if program.json:
         print_json({**msgspec.structs.asdict(found), "edges": far})
         return
     _print_maps(found.maps)
     if found.nodes:
         _print_nodes(found, found.maps[0] if name else None)
     if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
-        show_edges(far[:_MAX_EDGES])
+        _print_edges(far[:_MAX_EDGES])
         if len(far) > _MAX_EDGES:
             echo(f"and {len(far) - _MAX_EDGES:,} more: coterie edges {target}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
@@ -117,7 +85,7 @@ def list_(target: str, name: str | None, json_: bool, **options: Any) -> None:
     ]
     worth_a_look += [f"{each.name} --only conflicts" for each in found.maps if each.conflicts]
     if worth_a_look:
-        echo(click.style("try:   ", fg="cyan") + f"coterie maps compare {target} {worth_a_look[0]}")
+        advise(f"coterie maps compare {target} {worth_a_look[0]}")
 
 
 async def _without_engine(app: App, config: NodeConfig) -> Replication:
@@ -142,11 +110,10 @@ def _lag(seconds: float) -> Cell:
 
 def _print(rows: list[dict[str, Cell]]) -> None:
     """Print a table without the columns that are empty in all rows."""
-    columns = [name for name in max(rows, key=len, default={}) if any(row.get(name) for row in rows)]
-    if rows:
-        print_table(columns, ([row.get(name, "") for name in columns] for row in rows))
-        if not on_terminal():  # There, a table has a margin of its own.
-            echo("")
+    used = {name for row in rows for name, cell in row.items() if cell}
+    print_rows({name: cell for name, cell in row.items() if name in used} for row in rows)
+    if rows and not on_terminal():  # There, a table has a margin of its own.
+        echo("")
 
 
 def _print_maps(maps: list[MapHealth]) -> None:
@@ -177,8 +144,7 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
     rows = []
     for node in found.nodes:
         state = f"{node.state} for {span(node.silent_s)}" if node.silent_s else node.state
-        style = {"up": "green", "unreachable": "red", "stopped": "dim"}[node.state]
-        row: dict[str, Cell] = {"node": (node.name, "bold"), "state": (state, style)}
+        row: dict[str, Cell] = {"node": (node.name, "bold"), "state": state}
         if chosen and (copy := next((each for each in chosen.copies if each.node == node.name), None)):
             row |= {
                 "keys": _number(copy.keys),
@@ -196,44 +162,30 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
     _print(rows)
 
 
-@command.command(
-    "compare",
-    cls=Command,
-    epilog=epilog(
-        "coterie maps compare shop.py carts ada",
-        "coterie maps compare shop.py carts --only different",
-        "coterie maps compare shop.py profiles --only conflicts --json",
-    ),
-)
-@target
-@click.argument("name")
-@click.argument("key", default="")
-@click.option("--prefix", default="", help="Only keys that start with this.")
-@click.option(
-    "--only",
-    type=click.Choice(["different", "conflicts"]),
-    help="Only keys that differ, or have concurrent values.",
-)
-@click.option("--after", default="", metavar="KEY", help="Continue after this key.")
-@click.option(
-    "--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="At most so many keys."
-)
-@tenant
-@engine_options
-@as_json
+@command("maps compare", (tenant, engine_options, as_json))
 def compare(
-    target: str,
+    program: Program,
     name: str,
-    key: str,
-    prefix: str,
-    only: Any,
-    after: str,
-    limit: int,
-    json_: bool,
-    **options: Any,
+    key: str = "",
+    *,
+    prefix: str = "",
+    only: Literal["different", "conflicts"] | None = None,
+    after: str = "",
+    limit: Limit = 50,
 ) -> None:
-    """Show what each replica of the map NAME holds for KEY, or for all keys. Nothing is repaired."""
-    app, config, _ = load(target, options)
+    """Show what each replica of the map NAME holds for KEY, or for all keys. Nothing is repaired.
+
+    Options:
+        --prefix: Only keys that start with this.
+        --only: Only keys that differ, or have concurrent values.
+        --after KEY: Continue after this key.
+        --limit: At most so many keys.
+
+    Examples:
+        coterie maps compare shop.py carts ada
+        coterie maps compare shop.py carts --only different
+        coterie maps compare shop.py profiles --only conflicts --json
+    """
 
     async def read(runtime: Runtime) -> Comparison:
         keys, silent, last = list[ComparedKey](), set[str](), after
@@ -245,8 +197,8 @@ def compare(
             if not last or len(keys) == limit:
                 return Comparison(page.nodes, sorted(silent), keys, last)
 
-    found = with_runtime(app, config, read)
-    if json_:
+    found = program.run(read)
+    if program.json:
         print_json(found)
         return
     _print([row for each in found.keys for row in _variants(each)])
@@ -269,62 +221,19 @@ def _variants(compared: ComparedKey) -> Iterator[dict[str, Cell]]:
         }
 
 
-@command.command("forget", cls=Command, epilog=epilog("coterie maps forget shop.py shop-3"))
-@target
-@click.argument("node")
-@engine_options
-@as_json
-def forget(target: str, node: str, json_: bool, **options: Any) -> None:
-    """Stop waiting for NODE, which is gone for good.
-
-    The other nodes drop the history and the tombstones that they kept for it, and rebuild its partitions. If
-    it returns after all, its writes are merged, unless they may undo removals: see `coterie maps accept`.
-    """
-    app, config, _ = load(target, options)
-    with_runtime(app, config, lambda runtime: forget_replica(runtime, node))
-    if json_:
-        print_json({"forgotten": node})
-    else:
-        echo(f"The other nodes no longer wait for {node}.")
-
-
-@command.command("accept", cls=Command, epilog=epilog("coterie maps accept shop.py shop-3"))
-@target
-@click.argument("node")
-@engine_options
-@as_json
-def accept(target: str, node: str, json_: bool, **options: Any) -> None:
-    """Merge the writes of NODE, which is quarantined.
-
-    A forgotten node is quarantined if it returns with writes that may undo removals whose tombstones are
-    gone. Its log names the keys, and `coterie maps compare` shows both values.
-    """
-    app, config, _ = load(target, options)
-    with_runtime(app, config, lambda runtime: accept_replica(runtime, node))
-    if json_:
-        print_json({"accepted": node})
-    else:
-        echo(f"The writes of {node} are being merged.")
-
-
-@command.command(
-    "backup",
-    cls=Command,
-    epilog=epilog(
-        "coterie maps backup shop.py maps.data", "coterie data import shop.py maps.data    # restores it"
-    ),
-)
-@target
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--partial", is_flag=True, help="Do without the replicas that do not answer.")
-@engine_options
-@as_json
-def backup(target: str, file: Path, partial: bool, json_: bool, **options: Any) -> None:
+@command("maps backup")
+def backup(program: Program, file: File, *, partial: bool = False) -> None:
     """Save the eventual and causal maps of running nodes to a new FILE.
 
     It has every write that a node acknowledged before the command began. The engine's backups do not.
+
+    Options:
+        --partial: Do without the replicas that do not answer.
+
+    Examples:
+        coterie maps backup shop.py maps.data
+        coterie data import shop.py maps.data    # restores it
     """
-    app, config, _ = load(target, options)
     check_new(file)
 
     async def save(runtime: Runtime) -> tuple[int, list[str]]:
@@ -338,7 +247,7 @@ def backup(target: str, file: Path, partial: bool, json_: bool, **options: Any) 
                 hint="try again, or add --partial; if it is gone for good, run `coterie maps forget`",
                 outcome=Outcome.NOT_APPLIED,
             )
-        async with new_backup(app, runtime.ports.entropy) as merged:
+        async with new_backup(program.app, runtime.ports.entropy) as merged:
             merged.check_layouts(found.block.roster)
             for node, report in found.reports.items():
                 for log, state in report.logs.items():
@@ -350,11 +259,26 @@ def backup(target: str, file: Path, partial: bool, json_: bool, **options: Any) 
                 for log, e in report.logs.items()
             ):
                 raise Conflict("a partition moved to another node during the backup", hint="try again")
-            write_replica(file, app.name, merged.records())
+            write_replica(file, program.app.name, merged.records())
             return len(merged), found.silent
 
-    keys, silent = with_runtime(app, config, save)
-    if json_:
-        print_json({"keys": keys, "silent": silent})
-    else:
-        echo(f"{counted(keys, 'key')}: saved to {file}" + (f", without {listed(silent)}" if silent else ""))
+    keys, silent = program.run(save)
+    without = f", without {listed(silent)}" if silent else ""
+    program.report(f"{counted(keys, 'key')}: saved to {file}{without}", keys=keys, silent=silent)
+
+
+def _print_edges(found: list[EdgeRecord], _: object = None) -> None:
+    """Print a table of edges, and what the centre has refused them."""
+    rows = []
+    for each in found:
+        state = f"on {each.node}" if each.connected else f"away {span(time.time() - each.seen_at)}"
+        access = {"principal": each.principal, "expires": each.expires or None, "syncs": list(each.sync)}
+        traffic = {"bytes_up": each.bytes_sent, "bytes_down": each.bytes_received}
+        rows.append({"edge": each.name, "state": state, **access, **traffic})
+    print_rows(rows, "No edge node has connected.")
+    for each in found:
+        if each.problem:
+            echo(f"warning: {each.name}: {each.problem}")
+
+
+list_edges = view(edges)(_print_edges)

@@ -7,18 +7,19 @@ import os
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from ..edge.disk import subscriptions
 from ..errors import InvalidArgument
+from ..testing.simulation import Edits
+from ..testing.simulation.program import Campaign, Trial, importable
+from ..testing.simulation.standin import Weakness
+from ..testing.simulation.world import CLASSES
 from .check import old_program
 from .options import Command, as_json, epilog, load, seconds, target
 from .sim_report import JsonReport, Report, TextReport
-
-if TYPE_CHECKING:
-    from ..testing.simulation import Edits
-    from ..testing.simulation.program import Campaign
 
 __all__ = ["command"]
 
@@ -26,8 +27,6 @@ _FOUND, _UNDECIDED = 1, 3
 
 
 def _classes(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str, ...] | None:
-    from ..testing.simulation.world import CLASSES
-
     if text is None:
         return None
     names = tuple(name.strip() for name in text.split(",") if name.strip())
@@ -38,8 +37,6 @@ def _classes(_: click.Context, __: click.Parameter, text: str | None) -> tuple[s
 
 
 def _weak(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str, ...]:
-    from ..testing.simulation.standin import Weakness
-
     names = tuple(name.strip() for name in (text or "").split(",") if name.strip())
     for name in names:
         if name not in list(Weakness):
@@ -130,9 +127,6 @@ def command(target: str, **options: Any) -> None:
     With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
     back, while clients of both versions are at work.
     """
-    from ..edge.disk import subscriptions
-    from ..testing.simulation.program import importable
-
     synced = subscriptions(load(target, {})[0], ",".join(options["sync"]))
     if bool(synced) != bool(options["edges"]):
         raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
@@ -145,8 +139,6 @@ def command(target: str, **options: Any) -> None:
 
 
 def _run(target: str, app: str, folder: str, old: tuple[str, ...], options: dict[str, Any]) -> None:
-    from ..testing.simulation.program import Campaign, Trial
-
     trial = Trial(
         app=app,
         nodes=options["nodes"],
@@ -182,8 +174,6 @@ def _interrupt(number: int, _frame: object) -> None:
 
 
 def _universe(replay: str) -> tuple[int, Edits]:
-    from ..testing.simulation import Edits
-
     seed, _, file = replay.partition(":")
     if not seed.isdecimal():
         raise InvalidArgument(f"{replay!r} names no universe", hint="write SEED, or SEED:FILE")

@@ -8,13 +8,16 @@ import shlex
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
+from rich.progress import Progress as ProgressBar
+
+from ..testing.simulation import Result
+from ..testing.simulation.diagram import render
+from ..testing.simulation.errors import without_simulator
+from ..testing.simulation.program import Campaign, Finding, Progress, Trial
 from .output import console, print_json
-
-if TYPE_CHECKING:
-    from ..testing.simulation import Result
-    from ..testing.simulation.program import Campaign, Finding, Progress, Trial
 
 __all__ = ["JsonReport", "Report", "TextReport"]
 
@@ -52,8 +55,6 @@ class TextReport:
 
     @contextlib.contextmanager
     def _progress(self, what: str, total: int) -> Iterator[None]:
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
         columns = (
             TextColumn("{task.description}"),
             BarColumn(bar_width=24),
@@ -62,7 +63,7 @@ class TextReport:
             TextColumn("{task.fields[facts]}", style="dim"),
         )
         on = console()
-        with Progress(*columns, console=on, transient=True, disable=not on.is_terminal) as bar:
+        with ProgressBar(*columns, console=on, transient=True, disable=not on.is_terminal) as bar:
             self._bar, self._task = bar, bar.add_task(what, total=total, facts="")
             self._told_s = time.monotonic()
             yield
@@ -249,8 +250,6 @@ def _verdict(progress: Progress) -> str:
 
 
 def _parts(finding: Finding) -> Iterator[tuple[str, list[str]]]:
-    from ..testing.simulation.errors import without_simulator
-
     result = finding.result
     more = len(finding.first.fired) > len(result.fired)
     shrunk = f", of {len(finding.first.fired)} after {finding.runs} runs" if more else ""
@@ -265,8 +264,6 @@ def _parts(finding: Finding) -> Iterator[tuple[str, list[str]]]:
 
 def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:
     """Keep the recipe and the diagram of a universe; return where they are, and how to run it again."""
-    from ..testing.simulation.diagram import render
-
     result = finding.result
     _FOLDER.mkdir(parents=True, exist_ok=True)
     stem = f"{trial.app.partition(':')[0].rpartition('.')[2]}-{result.seed}"
@@ -284,8 +281,6 @@ def save(target: str, trial: Trial, finding: Finding) -> dict[str, str]:
 
 def _options(trial: Trial) -> Iterator[str]:
     """Return the options that make the same trial."""
-    from ..testing.simulation.program import Trial
-
     default = Trial(app=trial.app)
     if trial.nodes != default.nodes:
         yield from ("--nodes", str(trial.nodes))

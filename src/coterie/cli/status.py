@@ -4,47 +4,37 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any
-
-import click
-import msgspec
 
 from ..node import App, NodeConfig, NodeStatus
-from .options import Command, as_json, connected, engine_options, epilog, load, no_node, run_async, target
-from .output import echo, print_json, print_table
+from .generator import Program, command
+from .options import connected, no_node, run_async
+from .output import Row, advise, echo, print_json, print_rows
 
-__all__ = ["block_lines", "command"]
+__all__ = ["block_lines", "show_status"]
 
 _IN_TABLE = frozenset({"services", "membership", "detection"})
 """The blocks whose facts have columns of their own."""
 
 
-@click.command(
-    "status",
-    cls=Command,
-    epilog=epilog("coterie status examples/shop.py", "coterie status examples/shop.py --json | jq .nodes"),
-)
-@target
-@engine_options
-@as_json
-def command(target: str, json_: bool, **options: Any) -> None:
-    """Show the nodes of the app TARGET: where they are, what they do, whether they answer."""
-    app, config, _ = load(target, options)
-    statuses = run_async(_ask(app, config))
-    if json_:
-        print_json({"app": app.name, "nodes": msgspec.to_builtins(statuses)})
-        return
-    rows = [_row(status, _suspicion(status, statuses)) for status in statuses]
-    if rows:
-        print_table(
-            ("node", "state", "answers", "up", "calls", "under way", "suspicion", "HTTP", "wire", "pid"), rows
-        )
+@command("status")
+def show_status(program: Program) -> None:
+    """Show which nodes run: where they are, what they do, whether they answer.
+
+    Examples:
+        coterie status examples/shop.py
+        coterie status examples/shop.py --json | jq .nodes
+    """
+    statuses = run_async(_ask(program.app, program.config))
+    if program.json:
+        print_json({"app": program.app.name, "nodes": statuses})
+    elif statuses:
+        print_rows(_row(status, statuses) for status in statuses)
         for line in block_lines(statuses):
             echo(line)
     else:
-        told = no_node(app, config, target)
+        told = no_node(program.app, program.config, program.target)
         echo(told.message)
-        echo(click.style("try:   ", fg="cyan") + str(told.hint))
+        advise(str(told.hint))
 
 
 async def _ask(app: App, config: NodeConfig) -> list[NodeStatus]:
@@ -52,20 +42,20 @@ async def _ask(app: App, config: NodeConfig) -> list[NodeStatus]:
         return await connection.status()
 
 
-def _row(status: NodeStatus, suspicion: tuple[str, str]) -> tuple[tuple[str, str] | str, ...]:
+def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> Row:
     member, facts = status.member, status.facts
-    return (
-        member.name,
-        (str(member.state), {"serving": "green", "draining": "yellow"}.get(member.state, "")),
-        ("yes", "green") if facts is not None else (f"no: {status.error}", "red"),
-        _duration(time.time() - member.started),
-        "" if facts is None else str(facts.calls),
-        "" if facts is None else str(facts.pending),
-        suspicion,
-        member.http or "off",
-        member.address,
-        str(member.pid),
-    )
+    return {
+        "node": member.name,
+        "state": member.state,
+        "answers": ("yes", "green") if facts is not None else (f"no: {status.error}", "red"),
+        "up_s": time.time() - member.started,
+        "calls": facts and facts.calls,
+        "under_way": facts and facts.pending,
+        "suspicion": _suspicion(status, statuses),
+        "HTTP": member.http or "off",
+        "wire": member.address,
+        "pid": str(member.pid),
+    }
 
 
 def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
@@ -98,10 +88,3 @@ def _suspicion(status: NodeStatus, statuses: Sequence[NodeStatus]) -> tuple[str,
     if health:
         text += f", health {health}"
     return text, "red" if said else "yellow" if health else ""
-
-
-def _duration(seconds: float) -> str:
-    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= size:
-            return f"{seconds / size:.1f} {unit}"
-    return f"{max(seconds, 0):.0f} s"

@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import Annotated, NamedTuple, NoReturn, TypeAlias
 
-import click
-import msgspec
+from msgspec import Meta
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.text import Text
 
 from ..errors import InvalidArgument
-from ..gateway.admin.cluster import members_of
 from ..gateway.admin.metrics import History, Red, Top, history, top
+from ..gateway.admin.registry import Cli
 from ..kernel import Runtime
 from ..kernel.telemetry.history import FRAME_S, KEPT_S, MAX_WINDOW_S
-from .options import Command, as_json, engine_options, epilog, load, no_node, target, with_runtime
+from .generator import Program, command
 from .output import echo, moment, print_json, print_table, prints_unicode, span, visible
 
-if TYPE_CHECKING:
-    from rich.console import RenderableType
+__all__ = ["screen", "show_load"]
 
-__all__ = ["command", "screen"]
-
-F = TypeVar("F", bound=Callable[..., Any])
 Cell: TypeAlias = tuple[str, str]
 """A text and its style."""
 
@@ -37,60 +35,41 @@ class _Table(NamedTuple):
     rows: Sequence[Sequence[Cell]]
 
 
-def _seconds(flag: str, default: float, least: float, most: float, text: str) -> Callable[[F], F]:
-    def check(_context: click.Context, _option: click.Parameter, value: float) -> float:
-        if not least <= value <= most:  # Unlike click's range, this refuses nan.
-            raise click.BadParameter(f"it must be from {least:g} to {most:g} seconds, not {value:g}")
-        return value
-
-    return click.option(
-        flag, type=float, default=default, callback=check, metavar="SECONDS", show_default=True, help=text
-    )
-
-
-@click.command(
-    "top",
-    cls=Command,
-    epilog=epilog(
-        "coterie top examples/shop.py",
-        "coterie top examples/shop.py --history",
-        "coterie top examples/shop.py --ago 600 --window 60",
-        "coterie top examples/shop.py --json | jq .methods",
-    ),
-)
-@target
-@click.option("--once", is_flag=True, help="Print everything once, as without a terminal.")
-@_seconds("--interval", 1, 0.1, KEPT_S, "How often to refresh.")
-@_seconds("--window", 10, 1, MAX_WINDOW_S, "The time that rates and quantiles cover.")
-@_seconds("--ago", 0, 0, KEPT_S, "Print the load as it was this long ago.")
-@click.option("--history", "past", is_flag=True, help="Print the last hour, one line per minute.")
-@engine_options
-@as_json
-def command(
-    target: str,
+@command("top")
+def show_load(
+    program: Program,
     *,
-    once: bool,
-    interval: float,
-    window: float,
-    ago: float,
-    past: bool,
-    json_: bool,
-    **options: Any,
+    once: bool = False,
+    interval: Annotated[float, Meta(ge=0.1, le=KEPT_S)] = 1,
+    window: Annotated[float, Meta(ge=1, le=MAX_WINDOW_S)] = 10,
+    ago: Annotated[float, Meta(ge=0, le=KEPT_S)] = 0,
+    past: Annotated[bool, Cli("--history")] = False,
 ) -> None:
-    """Show the rate, errors and duration of everything that the nodes of TARGET do. Ctrl-C ends it."""
+    """Show the rate, errors and duration of all that the nodes do, live. Ctrl-C ends it.
+
+    Options:
+        --once: Print everything once, as without a terminal.
+        --interval SECONDS: How often to refresh.
+        --window SECONDS: The time that rates and quantiles cover.
+        --ago SECONDS: Print the load as it was this long ago.
+        --history: Print the last hour, one line per minute.
+
+    Examples:
+        coterie top examples/shop.py
+        coterie top examples/shop.py --history
+        coterie top examples/shop.py --ago 600 --window 60
+        coterie top examples/shop.py --json | jq .methods
+    """
     if past and ago:
         raise InvalidArgument("--history shows the whole hour, and --ago one moment", hint="use one of them")
-    app, config, _ = load(target, options)
 
     async def show(runtime: Runtime) -> None:
-        if not members_of(runtime):
-            raise no_node(app, config, target)
-        if sys.stdout.isatty() and not (once or json_ or past or ago):
+        if sys.stdout.isatty() and not (once or program.json or past or ago):
             await _watch(runtime, window, interval)
         at = runtime.ports.clock.time() - ago if ago else None
         found = await history(runtime, step_s=60) if past else await top(runtime, window_s=window, at=at)
-        if json_:
-            print_json(msgspec.to_builtins(found))
+        if program.json:
+            print_json(found)
         elif isinstance(found, History):
             columns, rows = _history_table(found)  # `print_table` would need more than 80 columns.
             for line in (columns, *([text for text, _ in row] for row in rows)):
@@ -98,18 +77,16 @@ def command(
             if found.silent:
                 echo(visible(f"Not included, since they gave no answer: {', '.join(found.silent)}"))
         else:
-            echo(f"{app.name}  {_headline(found)}")
+            echo(f"{program.app.name}  {_headline(found)}")
             for table in _tables(found):
                 echo("")
                 print_table(*table)
 
     with suppress(KeyboardInterrupt):
-        with_runtime(app, config, show)
+        program.ask(show)
 
 
 async def _watch(runtime: Runtime, window_s: float, interval_s: float) -> NoReturn:
-    from rich.live import Live
-
     with Live(screen=True, auto_refresh=False, redirect_stdout=False) as live:
         while True:
             now, past = await asyncio.gather(
@@ -121,9 +98,6 @@ async def _watch(runtime: Runtime, window_s: float, interval_s: float) -> NoRetu
 
 def screen(app: str, now: Top, past: History, width: int, height: int) -> RenderableType:
     """Return the live view. If the terminal is too small, the longest tables lose their last rows."""
-    from rich.console import Group
-    from rich.text import Text
-
     lines = [Text.assemble((f" {app} ", "bold reverse"), f"  {_headline(now)}")]
     calls = [point.calls for point in past.points][-max(1, width - 20) :]
     for name, value, style, values in (

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any
+from types import SimpleNamespace
+from typing import Annotated, Any
 
-import click
-import msgspec
+from msgspec import Meta
 
 from ..errors import InvalidArgument
 from ..events import Event, Topic
@@ -15,86 +15,42 @@ from ..events.facts import GroupFacts, PartitionFacts
 from ..events.positions import parse_start
 from ..events.reading import Gap
 from ..events.rewinding import Rewind, plan_rewind, rewind
-from ..gateway.admin.registry import find
+from ..gateway.admin.registry import Cli, find
 from ..gateway.admin.text import counted
-from ..gateway.admin.topics import MAX_COUNTED, TopicSummary, topics
-from ..gateway.admin.values import json_of
+from ..gateway.admin.topics import MAX_COUNTED, Letter, Letters, TopicName, TopicSummary, dead_letters, topics
+from ..gateway.admin.values import Json, json_of
 from ..kernel import Runtime
-from . import dead_letters
-from .options import (
-    Command,
-    ListGroup,
-    as_json,
-    engine_options,
-    epilog,
-    load,
-    read_json,
-    target,
-    tenant,
-    with_runtime,
-)
-from .output import echo, json_line, moment, print_json, print_table, span, visible
-from .topic_options import confirm, topic_name
+from .generator import Program, command, confirm, view
+from .options import as_json, engine_options, tenant
+from .output import Cell, echo, json_line, moment, pick, print_json, print_rows, print_table, span, visible
 
-__all__ = ["command"]
+__all__ = ["dead_letters_", "list_topics", "publish", "replay", "tail"]
 
-Cell = tuple[str, str] | str
 
-_FROM = "earliest, latest, an offset, an age such as 10m, or a time (in UTC unless it has a zone)."
+_From = Annotated[
+    str,
+    Cli(
+        "--from",
+        help="earliest, latest, an offset, an age such as 10m, or a time (in UTC unless it has a zone).",
+    ),
+]
+_OF_A_TENANT = (tenant, engine_options, as_json)
+_MAX_CELL = 60
 _NOBODY = ("none", "yellow")
 
 
-@click.group("topics", cls=ListGroup, invoke_without_command=False)
-def command() -> None:
-    """Show the lag of consumer groups; follow, publish and replay events; resolve dead letters.
-
-    `coterie topics TARGET` lists the topics and their groups.
-    """
-
-
-command.add_command(dead_letters.command)
-
-
-@command.command(
-    "list",
-    cls=Command,
-    epilog=epilog(
-        "coterie topics shop:app",
-        "coterie topics shop:app orders                 # each partition, too",
-        "coterie topics shop:app --interval 0 --json    # at once, without rates",
-    ),
-)
-@target
-@click.argument("name", metavar="[TOPIC]", default="")
-@click.option(
-    "--interval",
-    type=click.IntRange(0, 3600),
-    default=2,
-    show_default=True,
-    help="Measure rates for this many seconds.",
-)
-@engine_options
-@as_json
-def list_(target: str, name: str, interval: int, json_: bool, **options: Any) -> None:
-    """Show each group's lag, its rate, and the age of its oldest unhandled event."""
-    app, config, _ = load(target, options)
-    found = with_runtime(
-        app,
-        config,
-        lambda runtime: topics(runtime, name, interval=interval),
-        empty=lambda found: bool(found) and not json_ and not any(each.events for each in found),
-    )
-    if json_:
-        print_json({"topics": found})
-    elif not found:
-        echo(f"The app {app.name!r} declares no topics.")
-    else:
-        columns = ("topic", "events", "published/s", "dead", "group", "lag", "oldest", "handled/s", "nodes")
-        print_table(columns, [row for each in found for row in _rows(each)])
-        if name and (groups := found[0].groups):
-            echo("")
-            rows = [_partition_row(group, each) for group in groups for each in group.partitions]
-            print_table(("group", "partition", "offset", "end", "lag", "oldest", "node"), rows)
+@view(topics, empty=lambda found: bool(found) and not any(each.events for each in found))
+def list_topics(found: list[TopicSummary], given: SimpleNamespace) -> None:
+    """Print a row for each group, and for one topic also a row for each partition."""
+    if not found:
+        echo("The app declares no topics.")
+        return
+    columns = ("topic", "events", "published/s", "dead", "group", "lag", "oldest", "handled/s", "nodes")
+    print_table(columns, [row for each in found for row in _rows(each)])
+    if given.name and (groups := found[0].groups):
+        echo("")
+        rows = [_partition_row(group, each) for group in groups for each in group.partitions]
+        print_table(("group", "partition", "offset", "end", "lag", "oldest", "node"), rows)
 
 
 def _rows(facts: TopicSummary) -> Iterator[tuple[Cell, ...]]:
@@ -124,64 +80,56 @@ def _rate(per_s: float | None) -> str:
     return "-" if per_s is None else f"{per_s:,g}"
 
 
-@command.command(
-    cls=Command,
-    epilog=epilog(
-        """coterie topics publish shop:app alerts '"the shop is open"'""",
-        "coterie topics publish shop:app orders - --id order-7 < order.json",
-    ),
-)
-@target
-@topic_name
-@click.argument("event")
-@click.option("--id", "id_", default="", help="Do nothing if an event had this id within the last day.")
-@click.option("--key", help="Use this key instead of the one that the topic computes.")
-@click.option("--after-s", type=float, default=0.0, help="Deliver the event this many seconds later.")
-@tenant
-@engine_options
-@as_json
+@command("topics publish", _OF_A_TENANT)
 def publish(
-    target: str, name: str, event: str, id_: str, key: str | None, after_s: float, json_: bool, **options: Any
+    program: Program,
+    name: TopicName,
+    event: Json,
+    *,
+    id_: str = "",
+    key: str | None = None,
+    after_s: float = 0.0,
 ) -> None:
-    """Publish EVENT to TOPIC. It is JSON; `-` reads it from standard input."""
-    app, config, _ = load(target, options)
-    topic = find("topic", name, app.topics)
-    value = topic.codec.decode_json(read_json(event, "EVENT", """text needs quotes: '"yes"'"""))
-    with_runtime(app, config, lambda _: topic.publish(value, id=id_, key=key, after_s=after_s))
-    if json_:
-        print_json({"published": name})
+    """Publish EVENT to TOPIC. It is JSON; `-` reads it from standard input.
+
+    Options:
+        --id: Do nothing if an event had this id within the last day.
+        --key: Use this key instead of the one that the topic computes.
+        --after-s: Deliver the event this many seconds later.
+
+    Examples:
+        coterie topics publish shop:app alerts '"the shop is open"'
+        coterie topics publish shop:app orders - --id order-7 < order.json
+    """
+    topic = find("topic", name, program.app.topics)
+    value = topic.codec.decode_json(event)
+    program.run(lambda _: topic.publish(value, id=id_, key=key, after_s=after_s))
+    program.report("", published=name)
 
 
-@command.command(
-    cls=Command,
-    epilog=epilog(
-        "coterie topics tail shop:app orders                          # from now on, until Ctrl-C",
-        "coterie topics tail shop:app orders --from 10m --key tea",
-        "coterie topics tail shop:app orders --from earliest --no-follow --json > orders.jsonl",
-    ),
-)
-@target
-@topic_name
-@click.option("--from", "start", default="latest", show_default=True, help=_FROM)
-@click.option("--key", help="Only the events with this key.")
-@click.option("--limit", type=click.IntRange(1), help="Stop after this many events.")
-@click.option("--no-follow", is_flag=True, help="Stop at the end of the topic.")
-@tenant
-@engine_options
-@as_json
+@command("topics tail", _OF_A_TENANT)
 def tail(
-    target: str,
-    name: str,
-    start: str,
-    key: str | None,
-    limit: int | None,
-    no_follow: bool,
-    json_: bool,
-    **options: Any,
+    program: Program,
+    name: TopicName,
+    *,
+    start: _From = "latest",
+    key: str | None = None,
+    limit: Annotated[int, Meta(ge=1)] | None = None,
+    no_follow: bool = False,
 ) -> None:
-    """Print the events of TOPIC: time, partition:offset, key and value. No group is affected."""
-    app, config, _ = load(target, options)
-    topic = find("topic", name, app.topics)
+    """Print the events of TOPIC: time, partition:offset, key and value. No group is affected.
+
+    Options:
+        --key: Only the events with this key.
+        --limit: Stop after this many events.
+        --no-follow: Stop at the end of the topic.
+
+    Examples:
+        coterie topics tail shop:app orders                          # from now on, until Ctrl-C
+        coterie topics tail shop:app orders --from 10m --key tea
+        coterie topics tail shop:app orders --from earliest --no-follow --json > orders.jsonl
+    """
+    topic = find("topic", name, program.app.topics)
 
     async def follow(runtime: Runtime) -> None:
         begin, count = parse_start(start, runtime.ports.clock.time()), 0
@@ -190,62 +138,53 @@ def tail(
                 if isinstance(found, Gap):
                     echo(visible(f"partition {found.partition}: {found.reason}"), err=True)
                 else:
-                    _print_event(topic, found, json_=json_)
+                    _print_event(topic, found, json_=program.json)
                     count += 1
 
-    with_runtime(app, config, follow)
+    program.run(follow)
 
 
 def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
     value = json.loads(json_of(topic.codec, event.value))
     if json_:
-        facts = {field: getattr(event, field) for field in ("key", "id", "partition", "offset")}
+        facts = pick(event, "key id partition offset")
         print_json({"value": value, **facts, "time": event.time.isoformat(), "headers": dict(event.headers)})
     else:
         where = f"{moment(event.time.timestamp())}  {event.partition}:{event.offset}"
         echo(visible(f"{where}  {event.key or '-'}  {json_line(value)}"))
 
 
-@command.command(
-    cls=Command,
-    epilog=epilog(
-        "coterie topics replay shop:app orders --group audit --from 2h --dry-run",
-        "coterie topics replay shop:app orders --group audit --from 2026-12-01T12:00",
-        "coterie topics replay shop:app orders --group audit --partition 3 --from 1700 --yes",
-    ),
-)
-@target
-@topic_name
-@click.option("--group", required=True, help="The group that is to handle the events.")
-@click.option("--from", "start", required=True, help=_FROM)
-@click.option(
-    "--partition", "partitions", type=int, multiple=True, help="Only this partition; may be repeated."
-)
-@click.option("--dry-run", is_flag=True, help="Show the offsets, and change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@engine_options
-@as_json
+@command("topics replay")
 def replay(
-    target: str,
-    name: str,
+    program: Program,
+    name: TopicName,
+    *,
     group: str,
-    start: str,
-    partitions: tuple[int, ...],
-    dry_run: bool,
-    yes: bool,
-    json_: bool,
-    **options: Any,
+    start: _From,
+    partitions: Annotated[tuple[int, ...], Cli("--partition")] = (),
+    dry_run: bool = False,
+    yes: bool = False,
 ) -> None:
     """Have a group handle the events of TOPIC from a time or an offset on.
 
     A group that has handled them repeats their effects. Its nodes may keep running. A group that has never
     run will begin there.
+
+    Options:
+        --group: The group that is to handle the events.
+        --partition: Only this partition; may be repeated.
+        --dry-run: Show the offsets, and change nothing.
+        --yes: Do not ask for confirmation.
+
+    Examples:
+        coterie topics replay shop:app orders --group audit --from 2h --dry-run
+        coterie topics replay shop:app orders --group audit --from 2026-12-01T12:00
+        coterie topics replay shop:app orders --group audit --partition 3 --from 1700 --yes
     """
-    app, config, _ = load(target, options)
-    topic = find("topic", name, app.topics)
-    groups = {each.group: each for each in app.subscriptions.values() if each.topic is topic}
+    topic = find("topic", name, program.app.topics)
+    groups = {each.group: each for each in program.app.subscriptions.values() if each.topic is topic}
     subscription = find("group", group, groups)
-    if any(subscription in view.subscriptions for view in app.views.values()):
+    if any(subscription in view.subscriptions for view in program.app.views.values()):
         raise InvalidArgument("a view would count the events twice", hint="raise its version to rebuild it")
 
     async def plan(runtime: Runtime) -> list[Rewind]:
@@ -258,15 +197,46 @@ def replay(
         for each in planned:
             await rewind(runtime, subscription, each)
 
-    planned = with_runtime(app, config, plan)
+    planned = program.run(plan)
     events = counted(sum(each.events for each in planned), "event")
     if not dry_run:
         if not yes:  # Nothing is connected while a person thinks.
-            confirm(f"the group {group!r} will handle {events}, even those it already has", json_=json_)
-        with_runtime(app, config, apply)
-    if json_:
-        print_json({"group": group, "dry_run": dry_run, "partitions": msgspec.to_builtins(planned)})
+            confirm(program, f"the group {group!r} will handle {events}, even those it already has")
+        program.run(apply)
+    if program.json:
+        print_json({"group": group, "dry_run": dry_run, "partitions": planned})
     else:
         rows = [(str(each.partition), str(each.offset), f"{each.events:,}") for each in planned]
         print_table(("partition", "from offset", "events"), rows)
         echo(f"The group {group!r} {'would' if dry_run else 'will'} handle {events}.")
+
+
+@view(dead_letters)
+def dead_letters_(found: Letters, given: SimpleNamespace) -> None:
+    """Print a table of letters, or all of those that were named."""
+    if not found.dead_letters:
+        of_group = f" of the group {given.group!r}" if given.group else ""
+        echo(f"The topic {given.name!r} has no open dead letters{of_group}.")
+    elif given.ids:
+        for letter in found.dead_letters:
+            lines = [f"{field:<9}{text}" for field, text in _texts(letter).items()]
+            echo("\n".join(map(visible, [*lines, "", *letter.trace.split("\n")])))
+    else:
+        print_rows(
+            {field: _shortened(text) for field, text in _texts(each).items()} for each in found.dead_letters
+        )
+        if found.more:
+            echo("There are more: raise --limit.")
+        echo(
+            f"\nOnce the cause is fixed: coterie topics dead-letters replay {given.target} {given.name} --all"
+        )
+
+
+def _texts(letter: Letter) -> dict[str, str]:
+    texts = {field: str(value) for field, value in pick(letter, "id group time attempts error key").items()}
+    event = f"base64: {letter.value_base64}" if letter.value is None else json_line(json.loads(letter.value))
+    return texts | {"time": moment(letter.time), "event": event}
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _MAX_CELL else f"{text[: _MAX_CELL - 3]}..."

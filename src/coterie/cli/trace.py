@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from typing import Any
+from typing import Annotated
 
 import click
-import msgspec
+from msgspec import Meta
 
-from ..gateway.admin.cluster import members_of
 from ..gateway.admin.traces import Row, Trace, Traces, trace, traces
 from ..kernel import Runtime
-from ..kernel.telemetry.spans import SpanData
-from .options import Command, as_json, engine_options, epilog, load, no_node, target, with_runtime
-from .output import echo, moment, print_json, print_table, prints_unicode, span, visible
+from ..kernel.telemetry.spans import SpanData, TraceSummary
+from .generator import Program, command
+from .output import echo, moment, print_json, print_rows, prints_unicode, span, visible
 
-__all__ = ["command", "lines"]
+__all__ = ["lines", "show_traces"]
 
 _SUBJECTS = ("messaging.consumer.group.name", "coterie.lock.name", "coterie.workflow.id")
 """The attributes that follow the name of a span."""
@@ -24,77 +23,64 @@ _COLOURS = {"client": "cyan", "producer": "magenta", "consumer": "magenta"}
 _MAX_INDENT = 16
 
 
-@click.command(
-    "trace",
-    cls=Command,
-    epilog=epilog(
-        "coterie trace shop:app",
-        "coterie trace shop:app --failed --text Shop.buy",
-        "coterie trace shop:app --slowest --limit 5",
-        "coterie trace shop:app last",
-        "coterie trace shop:app 4bf92f3577b3 --attributes",
-    ),
-)
-@target
-@click.argument("id_", metavar="[ID]", default="")
-@click.option("--text", default="", help="Only traces with this text in a name, an attribute or an error.")
-@click.option("--failed", is_flag=True, help="Only traces with an error.")
-@click.option(
-    "--min-duration-s", type=click.FloatRange(0), default=0.0, help="Only traces that took this long."
-)
-@click.option("--slowest", is_flag=True, help="Sort by duration instead of time.")
-@click.option(
-    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="How many to list."
-)
-@click.option("--attributes", is_flag=True, help="Show all attributes of each span.")
-@engine_options
-@as_json
-def command(target: str, id_: str, attributes: bool, json_: bool, **options: Any) -> None:
+@command("trace")
+def show_traces(
+    program: Program,
+    id_: str = "",
+    *,
+    text: str = "",
+    failed: bool = False,
+    min_duration_s: Annotated[float, Meta(ge=0)] = 0.0,
+    slowest: bool = False,
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 20,
+    attributes: bool = False,
+) -> None:
     """List recent traces, or show the trace ID across all nodes. Times are UTC.
 
     ID is a trace id or its start, a request id, the id of a workflow's run, or `last` for the trace at the
     top of the list. The nodes keep traces in memory, so this needs no collector.
+
+    Options:
+        --text: Only traces with this text in a name, an attribute or an error.
+        --failed: Only traces with an error.
+        --min-duration-s: Only traces that took this long.
+        --slowest: Sort by duration instead of time.
+        --limit: How many to list.
+        --attributes: Show all attributes of each span.
+
+    Examples:
+        coterie trace shop:app
+        coterie trace shop:app --failed --text Shop.buy
+        coterie trace shop:app --slowest --limit 5
+        coterie trace shop:app last
+        coterie trace shop:app 4bf92f3577b3 --attributes
     """
-    search = {name: options.pop(name) for name in ("text", "failed", "min_duration_s", "slowest", "limit")}
-    app, config, _ = load(target, options)
 
     async def read(runtime: Runtime) -> Trace | Traces:
-        if not members_of(runtime):
-            raise no_node(app, config, target)
         if id_ not in {"", "last"}:
             return await trace(runtime, id_)
-        found = await traces(runtime, **search)
+        found = await traces(
+            runtime, text=text, failed=failed, min_duration_s=min_duration_s, slowest=slowest, limit=limit
+        )
         return await trace(runtime, found.traces[0].trace_id) if id_ and found.traces else found
 
-    result = with_runtime(app, config, read)
-    if json_:
-        print_json(msgspec.to_builtins(result))
+    result = program.ask(read)
+    if program.json:
+        print_json(result)
         return
     if isinstance(result, Trace):
         echo("\n".join(lines(result, shutil.get_terminal_size((110, 24)).columns, attributes=attributes)))
     else:
-        _print_list(result)
+        print_rows(map(_summary, result.traces), "No traces match.")
     if result.unreachable:
         names = ", ".join(result.unreachable)
         echo(f"warning: no spans from {names}: unreachable, or tracing is off there", err=True)
 
 
-def _print_list(found: Traces) -> None:
-    if not found.traces:
-        echo("No traces match.")
-        return
-    rows: list[list[str | tuple[str, str]]] = [
-        [
-            each.trace_id[:12],
-            moment(each.start),
-            each.name,
-            _duration(each.duration_s),
-            str(each.spans),
-            (each.error[:60], "red") if each.error else "running" if each.running else "ok",
-        ]
-        for each in found.traces
-    ]
-    print_table(("trace", "started", "name", "took", "spans", "result"), rows)
+def _summary(each: TraceSummary) -> dict[str, object]:
+    result = (each.error[:60], "red") if each.error else "running" if each.running else "ok"
+    what = {"trace": each.trace_id[:12], "started": each.start, "name": each.name}
+    return {**what, "took": _duration(each.duration_s), "spans": each.spans, "result": result}
 
 
 def lines(found: Trace, width: int, *, attributes: bool = False) -> Iterator[str]:

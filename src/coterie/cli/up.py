@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from itertools import cycle
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -19,14 +19,14 @@ from ..kernel.settings.addresses import is_loopback, parse_advertise
 from ..kernel.settings.config import OPTIONS
 from ..node import App, NodeConfig, check_guarantees, open_engine
 from ..ports import Scope, mask_url
+from ..ports.system import SystemClock, SystemEntropy
+from ..testing.lab import Cluster
 from .board import Board
+from .engines import find_clusters, keep, running
+from .faults import FaultInjector
 from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
 from .output import on_terminal
 from .supervisor import Child, Supervisor, node_arguments
-
-if TYPE_CHECKING:
-    from ..testing.lab import Cluster
-    from .faults import FaultInjector
 
 __all__ = ["command"]
 
@@ -97,8 +97,6 @@ def command(
     flags = ["--console"] if console or (attended and not _looks_deployed(app, config)) else []
     injector = None
     if chaos:
-        from .faults import FaultInjector
-
         injector = FaultInjector(app.name, configs)
         configs = injector.configs
 
@@ -135,9 +133,7 @@ def _looks_deployed(app: App, config: NodeConfig) -> bool:
 
 def _clusters(options: dict[str, Any], members: str | None) -> dict[str, Cluster]:
     if members is None and all(":" in (options[name] or ":") for name in _NAMING):
-        return {}  # The laboratory need not even be imported.
-    from .engines import find_clusters
-
+        return {}
     return find_clusters(options, int(members) if members is not None else None)
 
 
@@ -189,8 +185,6 @@ class Up:
         """Run until told to stop; return the nodes that did not stay up."""
         if not clusters:
             return await self._run({}, [])
-        from .engines import running
-
         async with running(clusters) as urls:
             return await self._run(urls, list(dict.fromkeys(clusters.values())))
 
@@ -231,8 +225,6 @@ class Up:
                 board.tell(event, text, **facts)
 
         async def keep_engine(cluster: Cluster) -> None:
-            from .engines import keep
-
             try:
                 await keep(cluster, restart=self._restart, tell=tell)
             except* CoterieError:
@@ -252,8 +244,6 @@ class Up:
 
 async def _check_engine(app: App, url: str, nodes: int) -> None:
     """Open the engine once, so that what is wrong with it is said once and not by every node."""
-    from ..ports.system import SystemClock, SystemEntropy
-
     engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
     try:
         store = engine.store

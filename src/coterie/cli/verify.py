@@ -11,16 +11,15 @@ import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from ..errors import InvalidArgument
+from ..testing.verify import Report, Run, VerifyConfig, verify
+from ..testing.verify.page import render
 from .options import Command, as_json, epilog, run_async, seconds
 from .verify_report import JsonReport, TextReport, VerifyReport
-
-if TYPE_CHECKING:
-    from ..testing.verify import Report, Run, VerifyConfig
 
 __all__ = ["command"]
 
@@ -133,8 +132,6 @@ def command(
     was broken, and with 3 if one could not be judged. What is not promised and was violated all the same is
     shown, and fails only with --strict.
     """
-    from ..testing.verify import VerifyConfig
-
     chosen = random.SystemRandom().randrange(1_000_000) if seed is None else seed
     config = VerifyConfig(members=int(members), seed=chosen, **options)
     for path in (page, history):
@@ -146,8 +143,6 @@ def command(
     report = run_async(_run(config, teller, _kept(config, history)))
     teller.tell(report, strict=strict)
     if page is not None:
-        from ..testing.verify.page import render
-
         page.write_text(render(report, command=teller.command))
         teller.wrote(page)
     sys.exit(report.exit_code(strict=strict))
@@ -170,8 +165,6 @@ def _kept(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:
 
 async def _run(config: VerifyConfig, teller: VerifyReport, kept: Callable[[str], Path]) -> Report:
     """Run; the first Ctrl-C ends it with what there is to judge, the second at once."""
-    from ..testing.verify import verify
-
     runs: list[Run] = []
     running = asyncio.create_task(verify(config, histories=kept, watch=runs.append))
 

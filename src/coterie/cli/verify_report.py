@@ -7,14 +7,15 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from ..ports import mask_url
+from ..testing.verify import Judgement, Report, Run, VerifyConfig
+from ..testing.verify.report import Part
+from ..testing.verify.tally import sparkline
 from .output import console, echo, print_json, print_table
-
-if TYPE_CHECKING:
-    from ..testing.verify import Judgement, Report, Run, VerifyConfig
-    from ..testing.verify.report import Part
 
 __all__ = ["JsonReport", "TextReport", "VerifyReport"]
 
@@ -56,8 +57,6 @@ class TextReport:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-
         columns = (
             TextColumn("{task.description:<36}"),
             BarColumn(bar_width=24),
@@ -157,8 +156,6 @@ def _facts(report: Report) -> Iterator[str]:
 
 
 def _timelines(report: Report) -> None:
-    from ..testing.verify.tally import sparkline
-
     rows: list[list[tuple[str, str] | str]] = []
     for part in report.parts:
         tally = part.tally
@@ -232,8 +229,6 @@ def _verdict(report: Report, strict: bool) -> tuple[str, str]:
 
 
 def _command(config: VerifyConfig) -> str:
-    from ..testing.verify import VerifyConfig
-
     default = VerifyConfig(engine=config.engine)
     words = ["coterie", "verify", mask_url(config.engine)]
     pairs = (

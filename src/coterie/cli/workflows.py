@@ -5,16 +5,22 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterator
-from typing import Any
+from functools import partial
+from types import SimpleNamespace
 
 import click
 import msgspec
 
+from ..gateway.admin import workflow_changes as changes
+from ..gateway.admin.values import Listed
 from ..gateway.admin.workflows import (
+    Attributes,
     RunDetail,
     RunList,
     RunSummary,
     RunValues,
+    Statuses,
+    WorkflowName,
     list_runs,
     run_values,
     runs_of,
@@ -22,103 +28,59 @@ from ..gateway.admin.workflows import (
 )
 from ..kernel import Runtime
 from ..work.workflows import Status
-from .options import (
-    Command,
-    ListGroup,
-    as_json,
-    engine_options,
-    epilog,
-    load,
-    target,
-    with_runtime,
-)
-from .output import echo, json_line, moment, print_json, print_table, visible
-from .workflow_changes import commands as changes
-from .workflow_options import filter_options
-from .workflow_replays import export, replay_command
+from .generator import Program, command, view
+from .output import Row, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines
 
-__all__ = ["command"]
+__all__ = ["cancel", "fork", "list_workflow_runs", "resume", "retry", "show", "signal", "terminate"]
 
-_COLOURS = {
-    Status.DUE: "cyan",
-    Status.RUNNING: "cyan",
-    Status.PARKED: "yellow",
-    Status.DONE: "green",
-    Status.FAILED: "red",
-    Status.CANCELLED: "red",
-}
 _MAX_SHOWN = 400
 """How many characters of a value a person reads."""
+_MAX_NAMED = 20
+"""How many changed runs are named in text. JSON has all."""
 
 
-@click.group("workflows", cls=ListGroup, invoke_without_command=False)
-def command() -> None:
-    """Show the runs of workflows, and cancel, resume or retry them.
-
-    `coterie workflows TARGET` lists them. The commands that change runs take names of runs, or a filter.
-    """
-
-
-for _each in (*changes, export, replay_command):
-    command.add_command(_each)
-
-
-@command.command(
-    "list",
-    cls=Command,
-    epilog=epilog(
-        "coterie workflows shop:app",
-        "coterie workflows shop:app --status parked --json",
-        "coterie workflows shop:app --with customer=ada --status done --status failed",
-        "coterie workflows shop:app --workflow checkout@1   # what still needs the old version",
-    ),
-)
-@target
-@filter_options
-@click.option("--search", default="", metavar="TEXT", help="Only runs whose name contains this.")
-@click.option(
-    "--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Show at most this many."
-)
-@engine_options
-@as_json
-def list_(
-    target: str,
-    statuses: tuple[str, ...],
-    workflow: str,
-    attributes: dict[str, str],
-    search: str,
-    limit: int,
-    json_: bool,
-    **options: Any,
+@command("workflows list")
+def list_workflow_runs(
+    program: Program,
+    *,
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
+    search: str = "",
+    limit: Listed = 100,
 ) -> None:
     """List runs: where they are, and what they wait for. By default all that have not ended.
 
     Needs no running node. Times are UTC.
+
+    Options:
+        --search TEXT: Only runs whose name contains this.
+
+    Examples:
+        coterie workflows shop:app
+        coterie workflows shop:app --status parked --json
+        coterie workflows shop:app --with customer=ada --status done --status failed
+        coterie workflows shop:app --workflow checkout@1   # what still needs the old version
     """
-    app, config, _ = load(target, options)
-    if not app.workflows:
-        echo(f"The app {app.name!r} declares no workflows.") if not json_ else print_json({"runs": []})
+    if not program.app.workflows:
+        program.report(f"The app {program.app.name!r} declares no workflows.", runs=[])
         return
-    wanted = tuple(map(Status, statuses))
 
     async def read(runtime: Runtime) -> tuple[RunList, bool]:
         found = await list_runs(
-            runtime, statuses=wanted, workflow=workflow, attributes=attributes, search=search, limit=limit
+            runtime, statuses=statuses, workflow=workflow, attributes=attributes, search=search, limit=limit
         )
         return found, bool(runs_of(runtime).nodes)
 
-    found, has_nodes = with_runtime(app, config, read, empty=lambda found: not found[0].runs)
-    if json_:
+    found, has_nodes = program.run(read, empty=lambda found: not found[0].runs)
+    if program.json:
         print_json({"runs": found.runs})
         return
-    if found.runs:
-        print_table(("run", "status", "node", "started", "due", "note"), list(map(_row, found.runs)))
-    else:
-        echo("There are no such runs.")
+    print_rows(map(_row, found.runs), "There are no such runs.")
     if found.more:
         echo(f"There are more than {limit}: --limit shows them.")
-    for line in _what_to_do(target, found.runs, has_nodes=has_nodes):
+    for line in _what_to_do(program.target, found.runs, has_nodes=has_nodes):
         echo(line)
 
 
@@ -135,40 +97,30 @@ def _what_to_do(target: str, runs: list[RunSummary], *, has_nodes: bool) -> Iter
         yield click.style(f"  coterie run {target}", fg="cyan")
 
 
-def _row(run: RunSummary) -> tuple[tuple[str, str] | str, ...]:
-    due = "" if run.due is None or run.signals else moment(run.due)
-    status = run.status.value, _COLOURS[run.status]
-    return run.run, status, run.node or "", moment(run.started), due, run.note or ""
+def _row(run: RunSummary) -> Row:
+    return pick(run, "run status node started") | {"due": None if run.signals else run.due, "note": run.note}
 
 
-@command.command(
-    "show",
-    cls=Command,
-    epilog=epilog(
-        "coterie workflows show shop:app checkout/order-7",
-        "coterie workflows show shop:app checkout/order-7 --json",
-    ),
-)
-@target
-@click.argument("run")
-@engine_options
-@as_json
-def show(target: str, run: str, json_: bool, **options: Any) -> None:
+@command("workflows show")
+def show(program: Program, run: str) -> None:
     """Show a run: what it waits for, what to do, its values, and its steps as a timeline. Times are UTC.
 
     What comes next is found by the code of TARGET: it plays the body from the records, and does no step.
+
+    Examples:
+        coterie workflows show shop:app checkout/order-7
+        coterie workflows show shop:app checkout/order-7 --json
     """
-    app, config, _ = load(target, options)
 
     async def read(runtime: Runtime) -> tuple[RunDetail, RunValues]:
         return await show_run(runtime, run), await run_values(runtime, run)
 
-    found, texts = with_runtime(app, config, read)
+    found, texts = program.run(read)
     values = {name: json.loads(text) for name, text in msgspec.structs.asdict(texts).items()}
-    if json_:
+    if program.json:
         print_json(msgspec.structs.asdict(found) | values)
         return
-    for line in _story(target, found):
+    for line in _story(program.target, found):
         echo(line)
     told = _told(found) | {name: json_line(value) for name, value in values.items() if value}
     for name, value in told.items():
@@ -205,3 +157,28 @@ def _told(run: RunSummary) -> dict[str, str]:
         "attributes": ", ".join(f"{name}={value}" for name, value in run.attributes.items()),
     }
     return {name: value for name, value in facts.items() if value}
+
+
+def _print_changed(done: str, outcome: changes.Changed, given: SimpleNamespace) -> None:
+    """Name the runs that an action has changed, left and refused. `done` is said of the first."""
+    if not (outcome.changed or outcome.left or outcome.refused):
+        echo("There are no such runs.")
+    for paths, told in ((outcome.changed, done.format_map(vars(given))), (outcome.left, "was left as it is")):
+        for path in paths[:_MAX_NAMED]:
+            echo(f"{visible(path)} {told}")
+        if len(paths) > _MAX_NAMED:
+            echo(f"... and {len(paths) - _MAX_NAMED:,} more")
+    for path, error in list(outcome.refused.items())[:_MAX_NAMED]:
+        echo(click.style(f"{visible(path)} was refused: {visible(error.message)}", fg="red"), err=True)
+        if error.hint:
+            advise(error.hint, err=True)
+    if len(outcome.refused) > _MAX_NAMED:
+        echo(f"... and {len(outcome.refused) - _MAX_NAMED:,} more were refused", err=True)
+
+
+cancel = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))
+resume = view(changes.resume_runs)(partial(_print_changed, "was resumed"))
+retry = view(changes.retry_runs)(partial(_print_changed, "runs again"))
+terminate = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
+fork = view(changes.fork_runs)(partial(_print_changed, "has started"))
+signal = view(changes.signal_runs)(partial(_print_changed, "has the signal {name!r}"))

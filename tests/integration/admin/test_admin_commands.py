@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -13,10 +14,15 @@ import pytest
 from msgspec import inspect as types
 
 from coterie.cli.main import _cli, main
+from coterie.cli.operators import commands
 from coterie.gateway.admin.registry import endpoints
 
-SAMPLES = {"kind": "election", "statuses": ("parked", "due"), "attributes": {"a": "b c"}, "from_step": "2"}
-RENAMED = {"from_step": "step"}
+SAMPLES = {
+    "value": '"it\'s $(x)"',
+    "kind": "election",
+    "statuses": ("parked", "due"),
+    "attributes": {"a": "b c"},
+}
 
 
 def command_of(words: list[str]) -> tuple[click.Command, list[str]]:
@@ -28,6 +34,8 @@ def command_of(words: list[str]) -> tuple[click.Command, list[str]]:
 
 
 def sample(tp: types.Type, text: str) -> object:
+    if isinstance(tp, types.Metadata):
+        return sample(tp.type, text)
     if isinstance(tp, types.UnionType):
         return sample(tp.types[0], text)
     return {
@@ -56,7 +64,25 @@ def test_the_command_of_an_action_gets_the_same_arguments(name: str, text: str) 
     command, words = command_of(shlex.split(endpoint.preview("my shop.py", given).command)[1:])
     parsed = command.make_context(name, words).params
     assert parsed["target"] == "my shop.py"
-    assert {each: parsed[RENAMED.get(each, each)] for each in given} == given
+    assert {each: parsed[each] for each in given} == given
+
+
+def below(command: click.Command) -> Iterator[click.Command]:
+    if isinstance(command, click.Group):
+        for each in command.commands.values():
+            yield from below(each)
+    else:
+        yield command
+
+
+@pytest.mark.parametrize("name", commands())
+def test_docstrings_give_each_option_its_help_and_each_command_examples(name: str) -> None:
+    for command in below(commands()[name]):
+        assert [
+            each.opts for each in command.params if isinstance(each, click.Option) and not each.help
+        ] == []
+        assert f"coterie {name.removesuffix('s')}" in str(command.epilog)
+        assert "Options:" not in str(command.help)
 
 
 def test_configuration_from_the_command_line(

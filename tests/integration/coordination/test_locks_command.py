@@ -99,7 +99,7 @@ def test_locks_are_listed_a_deadlock_is_named_and_a_lock_taken_away(depot: Depot
 
     code, out, _ = depot.coterie("locks", "depot.py")
     assert code == 1
-    assert out.split("\n")[0].split() == ["kind", "name", "token", "node", "task", "since", "waits", "for"]
+    assert out.split("\n")[0].split()[:7] == ["kind", "name", "state", "token", "node", "task", "age"]
     assert "deadlock: one on caller waits for the lock 'y'" in out
 
     code, _, err = depot.coterie("locks", "release", "depot.py", "boss", "--kind", "election")

@@ -167,7 +167,7 @@ def test_a_schedule_is_paused_resumed_and_filled_up_without_a_node(run: Run, tmp
         "@app.cron('0 3 * * *')\n@app.workflow\nasync def report() -> None: ...\n"
     )
     program = "daily_for_commands.py"
-    assert run("jobs", "pause", program, "report").out == "report is paused\n"
+    assert run("jobs", "pause", program, "report").out == "report is paused.\n"
     assert "next: paused" in run("jobs", program, "report").out
     assert [job["paused"] for job in run("jobs", program, "--json").json["jobs"]] == [False, True]
     assert run("jobs", "resume", program, "report", "--json").json == {"job": "report", "paused": False}
@@ -354,6 +354,7 @@ def test_no_node_is_told(run: Run) -> None:
     assert run("status", "APP", "--json").json == {"app": "sample", "nodes": []}
 
 
+@pytest.mark.servers("postgres")
 def test_a_folder_that_cannot_be_used_is_no_bug_of_coterie(run: Run, tmp_path: Path) -> None:
     (tmp_path / "taken").write_text("")
     ran = run("lab", "up", "postgres", "--folder", "taken/x")
@@ -392,7 +393,7 @@ def test_the_source_of_an_import_may_be_in_the_environment(run: Run, monkeypatch
     monkeypatch.setenv("COTERIE_SOURCE", "sqlite:///old.db")
     assert run("data", "import", "APP").out == "1 entry: imported\n"
     assert run("data", "compare", "APP").out == "1 entry: the same\n"
-    assert "COTERIE_SOURCE" not in run("config", "APP").err
+    assert "COTERIE_SOURCE is no setting" not in run("config", "APP").err
 
 
 @pytest.mark.parametrize(

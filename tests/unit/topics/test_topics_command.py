@@ -118,11 +118,11 @@ def test_dead_letters_are_shown_and_resolved_once(run: Any) -> None:
     assert "in handle" in run("dead-letters", "show", *POSTS, first["id"])
     assert "--all" in run("dead-letters", "drop", *POSTS, fails=True)
     assert "9:9" in run("dead-letters", "drop", *POSTS, first["id"], "9:9", fails=True)
-    assert run("dead-letters", "drop", *POSTS, "--all", "--group", "others") == "Dropped 0 dead letters.\n"
-    assert run("dead-letters", "drop", *POSTS, second["id"]) == "Dropped 1 dead letter.\n"
+    assert run("dead-letters", "drop", *POSTS, "--all", "--group", "others") == "Dead letters dropped: 0.\n"
+    assert run("dead-letters", "drop", *POSTS, second["id"]) == "Dead letters dropped: 1.\n"
     Path("mended").touch()
-    assert run("dead-letters", "replay", *POSTS, "--all") == "Replayed 1 dead letter.\n"
-    assert run("dead-letters", "replay", *POSTS, "--all") == "Replayed 0 dead letters.\n"
+    assert run("dead-letters", "replay", *POSTS, "--all") == "Dead letters replayed: 1.\n"
+    assert run("dead-letters", "replay", *POSTS, "--all") == "Dead letters replayed: 0.\n"
     work(lambda read: read == {"bad": 1, "others": 2})
     assert listed(run)["dead_letters"] == 0
     assert tailed(run, "--from", "earliest") == ["bad", "bad too"]

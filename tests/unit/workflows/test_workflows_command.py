@@ -196,10 +196,10 @@ def test_many_runs_are_changed_by_a_filter_once_somebody_has_agreed(
     assert "which runs?" in run("resume", target, fails=2)
     assert "not both" in run("resume", target, "buy/1", "--all", fails=2)
     assert "add --yes" in run("resume", target, "--all", fails=2)
-    assert "'ada' is no attribute" in run("resume", target, "--with", "ada", fails=2)
+    assert "'ada' has no value" in run("resume", target, "--with", "ada", fails=2)
     assert run("resume", target, "--with", "customer=bob", "--yes") == "There are no such runs.\n"
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
-    monkeypatch.setattr("click.confirm", lambda _text, abort: print(f"asked, {abort}"))
+    monkeypatch.setattr("click.confirm", lambda text, abort: print(f"{text} asked, {abort}"))
     told = run("resume", target, "--with", "customer=ada", "--workflow", "buy")
     assert "This finds 1,000 runs or more: buy/0000, buy/0001, buy/0002 and others." in told
     assert "asked, True" in told

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from ...errors import NotFound
@@ -13,8 +15,8 @@ from ...work.actors import ActorSpec
 from ...work.actors.facts import ActiveActor, NodeActors
 from ...work.actors.records import PARTITIONS, group_keys, partition_of, read_reminder
 from .cluster import ask_all, members_of
-from .registry import action, find, query
-from .values import Limit, for_tenant, json_of, shown
+from .registry import Cli, action, find, query
+from .values import Limit, Tenant, for_tenant, json_of, shown
 
 __all__ = [
     "ActorDetail",
@@ -27,6 +29,9 @@ __all__ = [
     "cancel_reminder",
     "reminders",
 ]
+
+
+_Listed = Annotated[Limit, Cli(default=50, most=10_000, help="Show at most this many.")]
 
 
 class ActorType(msgspec.Struct, frozen=True):
@@ -88,14 +93,24 @@ async def actors(runtime: Runtime) -> Actors:
 
 
 @query("actors active", data=True)
-async def activations(runtime: Runtime, name: str = "", *, limit: Limit = 20) -> list[ActiveActor]:
-    """Return the actors that are in memory, of all types or of one: the hot ones first, then by load."""
+async def activations(runtime: Runtime, name: str = "", *, limit: _Listed = 20) -> list[ActiveActor]:
+    """List the actors in memory, the busiest first: all, or those of the type NAME.
+
+    Examples:
+        coterie actors active examples/auction.py Auction
+    """
     return await _active(runtime, name and _spec(runtime, name).name, "", limit)
 
 
 @query("actors show", data=True)
-async def actor(runtime: Runtime, name: str, key: str, *, tenant: str | None = None) -> ActorDetail:
-    """Return where an actor lives, its saved state and its reminders, without activating it."""
+async def actor(runtime: Runtime, name: str, key: str, *, tenant: Tenant = None) -> ActorDetail:
+    """Show the node, the saved state and the reminders of the actor KEY of the type NAME.
+
+    This does not activate it.
+
+    Examples:
+        coterie actors show examples/auction.py Auction vase
+    """
     spec, store = _spec(runtime, name), runtime.ports.store
     with for_tenant(tenant):
         path = spec.path(key)
@@ -112,9 +127,16 @@ async def actor(runtime: Runtime, name: str, key: str, *, tenant: str | None = N
 
 @query("actors reminders", data=True)
 async def reminders(
-    runtime: Runtime, name: str = "", *, failing: bool = False, limit: Limit = 100
+    runtime: Runtime, name: str = "", *, failing: bool = False, limit: _Listed = 100
 ) -> list[ReminderSummary]:
-    """Return the first reminders that a scan finds, of all actor types or of one."""
+    """List the first reminders that a scan finds: of all actors, or of those of the type NAME.
+
+    Options:
+        --failing: Only those whose last attempt failed.
+
+    Examples:
+        coterie actors reminders examples/auction.py --failing
+    """
     found: list[ReminderSummary] = []
     for spec in [_spec(runtime, name)] if name else runtime.app.declared(ActorSpec).values():
         found += await _reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
@@ -126,11 +148,16 @@ async def reminders(
     title="Cancel the reminder {reminder} of {name}[{key!r}]?",
     consequence="It does not run again unless the actor sets it again.",
     done="The reminder was cancelled.",
+    json=lambda given: {"cancelled": given.reminder},
 )
 async def cancel_reminder(
-    runtime: Runtime, name: str, key: str, reminder: str, *, tenant: str | None = None
+    runtime: Runtime, name: str, key: str, reminder: str, *, tenant: Tenant = None
 ) -> None:
-    """Delete a reminder; raise `NotFound` if it is not set."""
+    """Cancel REMINDER of the actor KEY of the type NAME.
+
+    Examples:
+        coterie actors cancel-reminder examples/auction.py Auction vase _close
+    """
     spec = _spec(runtime, name)
     with for_tenant(tenant):
         stored = spec.keys.reminder(spec.path(key), reminder)

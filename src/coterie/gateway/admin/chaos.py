@@ -15,9 +15,10 @@ import msgspec
 
 from ...errors import InvalidArgument, NotFound, Unavailable
 from ...kernel import NodeConfig, Runtime
-from .registry import action, query
+from .registry import Cli, Table, action, query
 
 __all__ = [
+    "FAULTS",
     "Fault",
     "FaultRequest",
     "address_file",
@@ -31,7 +32,10 @@ __all__ = [
 ]
 
 Kind = Literal["kill", "pause", "partition", "slow", "heal", "list"]
+_For = Annotated[float, Cli("--for", time=("1s", "10m"), help="How long.")]
+_By = Annotated[float, Cli("--by", time=("1ms", "10s"), help="The delay in each direction.")]
 _TIMEOUT_S = 10.0
+FAULTS = Table("kind nodes others began until state", empty="There are no faults.")
 
 
 class FaultRequest(msgspec.Struct, frozen=True):
@@ -54,6 +58,11 @@ class Fault(msgspec.Struct):
     until: float
     delay_s: float
     active: bool = True
+
+    @property
+    def state(self) -> str:
+        """Whether it is `active` or `over`."""
+        return "active" if self.active else "over"
 
 
 def address_file(app: str, config: NodeConfig) -> Path:
@@ -95,9 +104,15 @@ async def faults(runtime: Runtime) -> list[Fault]:
     consequence="It gets SIGKILL, so it cannot clean up. Other nodes take over its work, and its supervisor "
     "starts it again.",
     done="{node} was killed.",
+    table=FAULTS,
+    json="faults",
 )
 async def kill_node(runtime: Runtime, node: str) -> list[Fault]:
-    """Kill NODE with SIGKILL. Its supervisor starts it again."""
+    """Kill NODE with SIGKILL. Its supervisor starts it again.
+
+    Examples:
+        coterie chaos kill shop.py shop-2
+    """
     return await send(runtime.app.name, runtime.config, FaultRequest("kill", node))
 
 
@@ -107,10 +122,15 @@ async def kill_node(runtime: Runtime, node: str) -> list[Fault]:
     consequence="Its process stops while its ports stay open, and it wakes up by itself. If it is the node "
     "that writes the SQLite file, no node can write meanwhile.",
     done="{node} is paused for {for_s:g} s.",
-    for_s="--for",
+    table=FAULTS,
+    json="faults",
 )
-async def pause_node(runtime: Runtime, node: str, *, for_s: float = 30) -> list[Fault]:
-    """Stop the process of NODE with SIGSTOP. Its ports stay open."""
+async def pause_node(runtime: Runtime, node: str, *, for_s: _For = 30) -> list[Fault]:
+    """Stop the process of NODE with SIGSTOP. Its ports stay open.
+
+    Examples:
+        coterie chaos pause shop.py shop-2 --for 10s
+    """
     return await send(runtime.app.name, runtime.config, FaultRequest("pause", node, for_s=for_s))
 
 
@@ -120,10 +140,15 @@ async def pause_node(runtime: Runtime, node: str, *, for_s: float = 30) -> list[
     consequence="No byte passes between the two sides until the time is up. Both still reach the engine, "
     "so they keep their leases.",
     done="{side} is cut off for {for_s:g} s.",
-    for_s="--for",
+    table=FAULTS,
+    json="faults",
 )
-async def partition(runtime: Runtime, side: str, other: str = "", *, for_s: float = 30) -> list[Fault]:
-    """Cut the links between SIDE and OTHER, or all other nodes. Both still reach the engine."""
+async def partition(runtime: Runtime, side: str, other: str = "", *, for_s: _For = 30) -> list[Fault]:
+    """Cut the links between SIDE and OTHER, or all other nodes. Both still reach the engine.
+
+    Examples:
+        coterie chaos partition shop.py zone:a zone:b --for 1m
+    """
     return await send(runtime.app.name, runtime.config, FaultRequest("partition", side, other, for_s))
 
 
@@ -132,13 +157,17 @@ async def partition(runtime: Runtime, side: str, other: str = "", *, for_s: floa
     title="Slow down the links of {side} for {for_s:g} s?",
     consequence="All traffic between the two sides takes {delay_s:g} s longer each way until the time is up.",
     done="The links of {side} are slow for {for_s:g} s.",
-    for_s="--for",
-    delay_s="--by",
+    table=FAULTS,
+    json="faults",
 )
 async def slow_link(
-    runtime: Runtime, side: str, other: str = "", *, delay_s: float = 0.2, for_s: float = 30
+    runtime: Runtime, side: str, other: str = "", *, delay_s: _By = 0.2, for_s: _For = 30
 ) -> list[Fault]:
-    """Delay the traffic between SIDE and OTHER, or all other nodes."""
+    """Delay the traffic between SIDE and OTHER, or all other nodes.
+
+    Examples:
+        coterie chaos slow shop.py shop-3 --by 500ms
+    """
     return await send(runtime.app.name, runtime.config, FaultRequest("slow", side, other, for_s, delay_s))
 
 

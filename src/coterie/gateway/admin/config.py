@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -14,7 +14,7 @@ from ...ports.codec import codec_for
 from ...state.coordination.settings import Settings, SettingsVersion
 from .cluster import ask_all
 from .registry import action, find, query
-from .values import json_of, schema_of
+from .values import Json, json_of, schema_of
 
 __all__ = [
     "Config",
@@ -26,6 +26,9 @@ __all__ = [
     "set_config",
     "settings",
 ]
+
+
+_Number = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class NodeSetting(msgspec.Struct, frozen=True):
@@ -78,9 +81,13 @@ def _find(runtime: Runtime, name: str) -> Settings[Any]:
     return find("configuration", name, runtime.app.declared(Settings))
 
 
-@query("config history", data=True)
+@query("config history", data=True, json="configs")
 async def configs(runtime: Runtime, name: str | None = None) -> list[Config]:
-    """Return all shared configurations with their history, or the one called `name`."""
+    """Show the versions of shared configurations, and which nodes use each. Times are UTC.
+
+    Examples:
+        coterie config history shop:app Limits
+    """
     chosen = runtime.app.declared(Settings).values() if name is None else [_find(runtime, name)]
     answers, found = await ask_all(runtime, "configs", dict[str, int]), []
     for each in chosen:
@@ -99,11 +106,20 @@ async def configs(runtime: Runtime, name: str | None = None) -> list[Config]:
     title="Change {name}?",
     consequence="All nodes switch to the new version at once. You can roll back to the present one.",
     done="{name} is now at version {result}.",
+    json=lambda given: {"config": given.name, "version": given.result},
 )
 async def set_config(
-    runtime: Runtime, name: str, value: str, *, expect: int | None = None, note: str = ""
+    runtime: Runtime, name: str, value: Json, *, expect: _Number | None = None, note: str = ""
 ) -> int:
-    """Change the fields that the JSON object `value` names, and return the number of the new version."""
+    """Change the shared configuration NAME. VALUE is a JSON object of the fields to change.
+
+    Options:
+        --expect: Only if this is the newest version.
+        --note: Why you change it, for the history.
+
+    Examples:
+        coterie config set shop:app Limits '{"most": 5}' --note sale
+    """
     found = _find(runtime, name)
     codec, newest = codec_for(found.model), await found.get()
     changes = codec_for(dict[str, Any]).decode_json(value)
@@ -120,7 +136,12 @@ async def set_config(
     title="Go back to version {number} of {name}?",
     consequence="Its values become a new version, and all nodes switch to that at once.",
     done="{name} is now at version {result}, with the values of version {number}.",
+    json=lambda given: {"config": given.name, "version": given.result},
 )
-async def rollback_config(runtime: Runtime, name: str, number: int) -> int:
-    """Set the values of an earlier version again, and return the number of the new version."""
+async def rollback_config(runtime: Runtime, name: str, number: _Number) -> int:
+    """Restore version NUMBER of the shared configuration NAME. Version 0 has the defaults.
+
+    Examples:
+        coterie config rollback shop:app Limits 11
+    """
     return (await _find(runtime, name).rollback(number)).number

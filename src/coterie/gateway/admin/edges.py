@@ -15,7 +15,15 @@ __all__ = ["edges"]
 
 @query("edges")
 async def edges(runtime: Runtime) -> list[EdgeRecord]:
-    """Return the edges of the last 90 days, by name; without the Store, the connected ones."""
+    """List the edge nodes that were seen in the last 90 days. Run it in the centre.
+
+    Bytes are those of each edge's latest connection, after compression. While the engine does not answer,
+    only the connected edges are listed.
+
+    Examples:
+        coterie edges plant.py
+        coterie edges plant.py --json
+    """
     records, answers = await asyncio.gather(_stored(runtime), ask_all(runtime, "edges", list[EdgeRecord]))
     for connected in answers.answered.values():
         records += connected

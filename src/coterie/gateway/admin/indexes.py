@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -16,7 +16,7 @@ from ...state.strong.catalog import Catalog
 from ...state.strong.index_records import read_backfill
 from ...state.strong.layout import INDEX, UNIQUE
 from .maps import find_map
-from .registry import action, find, query
+from .registry import Cli, action, find, query
 
 __all__ = ["IndexSummary", "drop_index", "duplicates", "indexes", "reindex"]
 
@@ -84,9 +84,14 @@ async def indexes(runtime: Runtime) -> list[IndexSummary]:
     title="Build the index {index} of {name} again?",
     consequence="Until it is complete, lookups scan the map, or fail if the map is large.",
     done="The index is ready.",
+    json=lambda given: {"index": given.index, "ready": True},
 )
 async def reindex(runtime: Runtime, name: str, index: str) -> None:
-    """Run the backfill of an index again, and wait up to an hour for it."""
+    """Build INDEX of the map NAME again, and wait up to an hour until it is ready.
+
+    Examples:
+        coterie map reindex club.py users email
+    """
     found = find("index", index.partition(".")[0], find_map(runtime, name).indexes)
     catalog = runtime.bindings[Catalog]
     await catalog.store.commit(Commit((Put(catalog.prefix + found.path, b""),)))
@@ -98,9 +103,16 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
     title="Drop the index {path}?",
     consequence="The entries of the map stay. A program that declares the index has to build it again.",
     done="Dropped.",
+    json=lambda given: {"index": given.path, "absent": True},
 )
-async def drop_index(runtime: Runtime, path: str) -> None:
-    """Delete the records of an obsolete index, named as `map/id`. Run it again if it was interrupted."""
+async def drop_index(runtime: Runtime, path: Annotated[str, Cli(metavar="MAP/ID")]) -> None:
+    """Delete an obsolete index. `coterie map indexes` shows its map and its id.
+
+    Run it again if it was interrupted.
+
+    Examples:
+        coterie map drop-index club.py users/email.5f0c2a91
+    """
     catalog = runtime.bindings[Catalog]
     store, (name, _, index) = catalog.store, path.partition("/")
     if path in _declared(catalog):

@@ -136,9 +136,14 @@ def _tick(state: JobState, run: Run) -> TickSummary:
     title="Pause {name}?",
     consequence="No node begins another tick until you resume it. Runs under way continue.",
     done="{name} is paused.",
+    json=lambda given: {"job": given.name, "paused": True},
 )
 async def pause_job(runtime: Runtime, name: str) -> None:
-    """Begin no further tick of the job until it is resumed. Runs under way continue."""
+    """Begin no further tick of the job until it is resumed. Runs under way continue.
+
+    Examples:
+        coterie jobs pause shop:app close_the_day
+    """
     await find_job(runtime, name).pause()
 
 
@@ -147,9 +152,14 @@ async def pause_job(runtime: Runtime, name: str) -> None:
     title="Resume {name}?",
     consequence="It continues with its next tick. Ticks that were due during the pause do not run.",
     done="{name} continues with its next tick.",
+    json=lambda given: {"job": given.name, "paused": False},
 )
 async def resume_job(runtime: Runtime, name: str) -> None:
-    """Continue with the job's next tick. For ticks that were due meanwhile, see `coterie jobs backfill`."""
+    """Continue with the job's next tick. For ticks that were due meanwhile, see `coterie jobs backfill`.
+
+    Examples:
+        coterie jobs resume shop:app close_the_day
+    """
     await find_job(runtime, name).resume()
 
 
@@ -158,7 +168,12 @@ async def resume_job(runtime: Runtime, name: str) -> None:
     title="Run {name} now?",
     consequence="One node begins an extra run. The schedule stays as it is.",
     done="A node is about to run {name}.",
+    json=lambda given: {"job": given.name, "requested": True},
 )
 async def run_job(runtime: Runtime, name: str) -> None:
-    """Have a node begin one extra run of the job now. The schedule stays as it is."""
+    """Have a node begin one extra run of the job now. The schedule stays as it is.
+
+    Examples:
+        coterie jobs run shop:app close_the_day
+    """
     await find_job(runtime, name).trigger()

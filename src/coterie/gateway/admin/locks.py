@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from ...kernel import Runtime
-from ...state.coordination.inspection import Queue, deadlocks, force_release, scan_queues
-from .registry import action, query
+from ...state.coordination.inspection import KINDS, Queue, deadlocks, force_release, scan_queues
+from .registry import Cli, action, query
 
 __all__ = ["Claim", "Holder", "LockSummary", "Locks", "locks", "release_lock"]
 
@@ -47,9 +49,16 @@ class Locks(msgspec.Struct, frozen=True):
     deadlocks: list[str]
 
 
-@query("locks list")
+@query("locks list", failed=lambda found: found.deadlocks)
 async def locks(runtime: Runtime) -> Locks:
-    """Return all locks that are held."""
+    """List locks, elections, read-write locks and semaphores: holders, tokens, waiters and ages.
+
+    Tasks that wait for each other forever are named below; then the exit code is 1.
+
+    Examples:
+        coterie locks examples/shop.py
+        coterie locks examples/shop.py --json
+    """
     queues = await scan_queues(runtime.ports.store, runtime.app.name)
     now = runtime.ports.clock.time()
     return Locks([_summary(queue, now) for queue in queues], list(map(str, deadlocks(queues))))
@@ -71,10 +80,27 @@ def _summary(queue: Queue, now: float) -> LockSummary:
     consequence="The holder finds out within a third of its lease, and may keep working until then. "
     "What it writes with fence=lease is refused from now on; nothing else is.",
     done="The {kind} {name} was released.",
+    danger="whoever holds the {kind} {name!r} may still be at work, and would overlap with the next holder. "
+    "The locks of a dead node become free by themselves when its lease ends",
+    json="released",
 )
 async def release_lock(
-    runtime: Runtime, name: str, *, kind: str = "lock", token: int | None = None
+    runtime: Runtime,
+    name: str,
+    *,
+    kind: Annotated[str, Cli(choices=KINDS)] = "lock",
+    token: Annotated[int, msgspec.Meta(ge=1)] | None = None,
 ) -> list[Holder]:
-    """Take a lock from its holders, or remove only the claim with this `token`. Return who lost it."""
+    """Take the lock NAME away from whoever holds it.
+
+    Options:
+        --kind: What it is.
+        --token: Only the place with this token, held or waiting.
+
+    Examples:
+        coterie locks release examples/shop.py restock --force
+        coterie locks release examples/shop.py restock --token 4711 --force   # one place in the queue
+        coterie locks release examples/shop.py billing --kind election --force
+    """
     taken = await force_release(runtime.ports.store, runtime.app.name, kind, name, token)
     return [Holder(each.request.node, each.request.task, each.version) for each in taken]

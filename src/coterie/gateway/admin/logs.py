@@ -12,9 +12,12 @@ from ...kernel import Runtime
 from ...kernel.logs import LevelChange, NodeErrors, NodeLevels
 from ...kernel.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
 from .cluster import ask_all, members_of
-from .registry import action, query
+from .registry import Cli, action, query
 
-__all__ = ["Errors", "Levels", "errors", "log_levels", "set_log_level"]
+__all__ = ["Errors", "For", "Levels", "errors", "log_levels", "set_log_level"]
+
+
+For = Annotated[float, msgspec.Meta(ge=1, le=86400), Cli("--for", time=("1s", "24h"), help="For how long.")]
 
 
 class Errors(msgspec.Struct, frozen=True):
@@ -70,13 +73,12 @@ async def log_levels(runtime: Runtime) -> Levels:
     title="Set the log level to {levels}?",
     consequence="The configured level returns after {for_s:g} s, or when a node restarts.",
     done="The log level is {levels}.",
-    for_s="--for",
 )
 async def set_log_level(
     runtime: Runtime,
     levels: Annotated[str, msgspec.Meta(max_length=1000)],
     *,
-    for_s: Annotated[float, msgspec.Meta(ge=1, le=86400)] = 900.0,
+    for_s: For = 900.0,
     node: str = "",
 ) -> Levels:
     """Change the levels of all nodes, or of one, for `for_s` seconds. The levels `reset` end a change.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -13,8 +13,8 @@ from ...state.merged.maps import MergedMap
 from ...state.strong import StrongMap
 from ...state.strong.counters import StrongCounter
 from .cluster import ask_all
-from .registry import action, find, query
-from .values import Limit, for_tenant, json_of, shown
+from .registry import Cli, Table, action, find, query
+from .values import Json, Limit, Tenant, for_tenant, json_of, shown
 
 __all__ = [
     "Entries",
@@ -75,9 +75,17 @@ def _declared(runtime: Runtime) -> dict[str, StrongMap[Any] | MergedMap[Any]]:
     return {**runtime.app.declared(StrongMap), **runtime.app.declared(MergedMap)}
 
 
-@query("map list")
+@query(
+    "map list",
+    table=Table("name consistency type encrypted per_tenant", empty="The app declares no maps."),
+    json="maps",
+)
 async def maps(runtime: Runtime) -> list[MapSummary]:
-    """Return the maps that the app declares."""
+    """List the maps that TARGET declares.
+
+    Examples:
+        coterie map list examples/shop.py
+    """
     return [
         MapSummary(
             name,
@@ -98,7 +106,7 @@ async def scan_map(
     prefix: str = "",
     after: str = "",
     limit: Limit = 100,
-    tenant: str | None = None,
+    tenant: Tenant = None,
 ) -> Entries:
     """Return the entries whose keys start with `prefix` and come after the key `after`."""
     found, entries = find_map(runtime, name), list[MapEntry]()
@@ -120,19 +128,29 @@ async def scan_map(
     title="Change {name}[{key!r}]?",
     consequence="All nodes see the new value at once. The old value is not kept.",
     done="Saved as version {result}.",
-    ttl_s="--ttl",
+    json=lambda given: {"key": given.key, "version": given.result},
 )
 async def put_entry(
     runtime: Runtime,
     name: str,
     key: str,
-    value: str,
+    value: Json,
     *,
-    expect: int | None = None,
-    ttl_s: float | None = None,
-    tenant: str | None = None,
+    expect: Annotated[int, msgspec.Meta(ge=0)] | None = None,
+    ttl_s: Annotated[float | None, Cli("--ttl")] = None,
+    tenant: Tenant = None,
 ) -> int:
-    """Write the JSON `value` and return its version. With `expect`, raise `Conflict` at any other version."""
+    """Write VALUE (JSON; `-` reads it from standard input) under KEY in the map NAME, print its version.
+
+    Options:
+        --expect: Write only if the entry is at this version; 0: absent.
+        --ttl SECONDS: Delete the entry after this time.
+
+    Examples:
+        coterie map put examples/shop.py stock tea 10
+        coterie map put examples/shop.py stock tea 9 --expect 41    # only if it is at version 41
+        coterie map put examples/shop.py stock new 1 --expect 0     # only if it is absent
+    """
     if name in runtime.app.declared(StrongCounter):
         raise InvalidArgument(
             f"{name} is a counter, so it cannot be set", hint="`coterie map delete` resets it"
@@ -151,11 +169,29 @@ async def put_entry(
     return version
 
 
-@action("map delete", title="Delete {name}[{key!r}]?", consequence="This cannot be undone.", done="Deleted.")
+@action(
+    "map delete",
+    title="Delete {name}[{key!r}]?",
+    consequence="This cannot be undone.",
+    done="Deleted.",
+    json=lambda given: {"key": given.key, "absent": True},
+)
 async def delete_entry(
-    runtime: Runtime, name: str, key: str, *, expect: int | None = None, tenant: str | None = None
+    runtime: Runtime,
+    name: str,
+    key: str,
+    *,
+    expect: Annotated[int, msgspec.Meta(ge=1)] | None = None,
+    tenant: Tenant = None,
 ) -> None:
-    """Delete an entry if it exists. With `expect`, raise `Conflict` at any other version."""
+    """Remove KEY from the map NAME, if it is there.
+
+    Options:
+        --expect: Delete only if the entry is at this version.
+
+    Examples:
+        coterie map delete examples/shop.py stock tea
+    """
     with for_tenant(tenant):
         found = runtime.app.declared(StrongCounter).get(name) or find_any_map(runtime, name)
         if not isinstance(found, StrongMap) and expect is None:

@@ -1,7 +1,17 @@
-"""`@query` and `@action`: the functions that the gateway serves to the console, each with its command.
+"""`@query` and `@action`: each declares a function of the console's API, and its command.
 
 The first parameter of such a function is the `Runtime`. The others must have JSON types, as must the result.
-Positional parameters are the arguments of its command, and keyword-only ones are the options.
+Positional parameters are the arguments of its command, and keyword-only ones are the options. The docstring
+is the command's help, and ends like this:
+
+    Options:
+        --failing: Only those whose last attempt failed.
+        --node NAME: Only those of this node.
+
+    Examples:
+        coterie actors reminders shop:app --failing
+
+`cli/generator.py` makes the commands. Nothing here knows what a terminal is.
 """
 
 from __future__ import annotations
@@ -12,18 +22,96 @@ import inspect
 import pkgutil
 import shlex
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from types import SimpleNamespace
+from typing import Annotated, Any, TypedDict, TypeVar, Unpack, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from ...errors import InvalidArgument, most_similar
+from ...kernel import Runtime
 
-__all__ = ["Endpoint", "Preview", "action", "endpoints", "find", "query"]
+__all__ = [
+    "PROGRESS",
+    "Cli",
+    "Endpoint",
+    "Parameter",
+    "Preview",
+    "Table",
+    "action",
+    "endpoints",
+    "find",
+    "parameters_of",
+    "query",
+]
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+
+
+PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress", default=lambda _: None)
+"""How a long action tells whoever waits for it how far it is."""
+
+
+@dataclass(frozen=True)
+class Cli:
+    """In `Annotated`: what the name and the type of a parameter do not say about it on the command line."""
+
+    flag: str = ""
+    metavar: str = ""
+    help: str = ""
+    """For an option that several commands share."""
+    variable: str | None = None
+    """The environment variable that may give it."""
+    choices: tuple[str, ...] = ()
+    default: int | None = None
+    most: float | None = None
+    """Replaces the upper bound of the type, which protects a node from the console."""
+    time: tuple[str, str] | None = None
+    """Seconds are written as 30s or 5m. These are the least and the most."""
+    parse: Callable[[str], object] | None = None
+    """Makes the value of its text, or raises `ValueError`."""
+    json: bool = False
+    """The text must be JSON, and `-` stands for standard input."""
+
+
+@dataclass(frozen=True)
+class Parameter:
+    """An argument or an option of a command."""
+
+    name: str
+    type: Any
+    default: Any
+    """`msgspec.NODEFAULT` if it must be given."""
+    flag: str
+    """Empty for an argument."""
+    cli: Cli
+
+
+def parameters_of(function: Callable[..., object]) -> list[Parameter]:
+    """Return the parameters of a function, except for the first."""
+    types, found = get_type_hints(function, include_extras=True), []
+    for each in list(inspect.signature(function).parameters.values())[1:]:
+        tp = types[each.name]
+        notes = get_args(tp)[1:] if get_origin(tp) is Annotated else ()
+        cli = next((note for note in notes if isinstance(note, Cli)), Cli())
+        flag = cli.flag or "--" + each.name.rstrip("_").replace("_", "-")
+        default = msgspec.NODEFAULT if each.default is each.empty else each.default
+        found.append(Parameter(each.name, tp, default, flag if each.kind is each.KEYWORD_ONLY else "", cli))
+    return found
+
+
+@dataclass(frozen=True)
+class Table:
+    """How a command prints a result that is a list, or has one as its attribute `of`."""
+
+    columns: str
+    """The attributes of a row, with spaces between them."""
+    empty: str
+    """What is said instead when there are no rows."""
+    of: str = ""
 
 
 class Preview(msgspec.Struct, frozen=True):
@@ -36,29 +124,45 @@ class Preview(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Endpoint:
-    """A query or an action. `query` and `action` explain the fields."""
+    """A query or an action. The texts are format strings over its arguments."""
 
     function: Callable[..., Awaitable[Any]]
     command: str
+    """Its words, such as `locks list`, and any option that it needs to do the same as the console."""
     data: bool = False
+    """Whether the result holds stored values, events, or arguments of the app. Only operators see those."""
     title: str = ""
+    """What the console asks before an action."""
     consequence: str = ""
-    done: str = ""
-    flags: Mapping[str, str] = field(default_factory=dict)
+    done: str = "{result}"
+    """The sentence after an action."""
+    table: Table | None = None
+    json: str | Callable[[SimpleNamespace], object] = ""
+    """What `--json` prints instead of the result: a key to put it under, or a function of the arguments.
+
+    The function also finds `result` among them.
+    """
+    failed: Callable[[Any], object] = lambda _: False
+    """Whether a result makes the command exit with 1."""
+    question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None
+    """Returns what a person must agree to, if anything, given the arguments. `--yes` agrees beforehand."""
+    danger: str = ""
+    """Why the command refuses without `--force`."""
 
     @property
     def acts(self) -> bool:
         """Whether it is an action."""
         return bool(self.title)
 
+    @property
+    def words(self) -> str:
+        """The command without options."""
+        return self.command.partition(" --")[0]
+
     @functools.cached_property
     def arguments(self) -> type[msgspec.Struct]:
         """The type that has a field for each parameter."""
-        types = get_type_hints(self.function, include_extras=True)
-        fields = [
-            (each.name, types[each.name], msgspec.NODEFAULT if each.default is each.empty else each.default)
-            for each in self._parameters()
-        ]
+        fields = [(each.name, each.type, each.default) for each in parameters_of(self.function)]
         name = self.function.__name__.title().replace("_", "") + "Arguments"
         return msgspec.defstruct(
             name, fields, kw_only=True, forbid_unknown_fields=True, rename=lambda each: each.rstrip("_")
@@ -71,27 +175,25 @@ class Endpoint:
 
     def preview(self, target: str, arguments: Mapping[str, Any]) -> Preview:
         """Describe the action, and give the command that does the same to the program `target`."""
-        command, dashes, fixed = self.command.partition(" --")
-        options, positional = (dashes + fixed).split(), list[str]()
-        for each in self._parameters():
-            value = arguments[each.name]
-            flag = self.flags.get(each.name, "--" + each.name.rstrip("_").replace("_", "-"))
-            if each.kind is not each.KEYWORD_ONLY:
-                positional += () if value == each.default else _words(value)
-            elif value != each.default:
-                options += [flag] if value is True else [w for word in _words(value) for w in (flag, word)]
+        options, positional = self.command.removeprefix(self.words).split(), list[str]()
+        for each in parameters_of(self.function):
+            if (value := arguments[each.name]) == each.default:
+                continue
+            if not each.flag:
+                positional += _words(value)
+            elif value is True:
+                options.append(each.flag)
+            else:
+                options += [part for word in _words(value) for part in (each.flag, word)]
         # A key or an id that a stranger chose must not turn into an option.
         like_option = any(word.startswith("-") for word in positional)
         words = [*options, "--", *positional] if like_option else [*positional, *options]
-        line = shlex.join(["coterie", *command.split(), target, *words])
+        line = shlex.join(["coterie", *self.words.split(), target, *words])
         return Preview(_fill(self.title, arguments), _fill(self.consequence, arguments), line)
 
     def report(self, arguments: Mapping[str, Any], result: object) -> str:
         """Return a sentence that says what the action did."""
         return _fill(self.done, {**arguments, "result": result})
-
-    def _parameters(self) -> list[inspect.Parameter]:
-        return list(inspect.signature(self.function).parameters.values())[1:]
 
 
 def _words(value: object) -> Iterator[str]:
@@ -125,23 +227,30 @@ def _register(**fields: Any) -> Callable[[F], F]:
     return register
 
 
-def query(command: str, *, data: bool = False) -> Callable[[F], F]:
-    """Declare a function that changes nothing. `command` prints the same: `"locks list"`.
+class _Printing(TypedDict, total=False):
+    table: Table
+    json: str | Callable[[SimpleNamespace], object]
+    failed: Callable[[Any], object]
 
-    Set `data` if the result holds stored values, events, or arguments of the app. Only operators see those.
-    """
-    return _register(command=command, data=data)
+
+def query(command: str, *, data: bool = False, **printing: Unpack[_Printing]) -> Callable[[F], F]:
+    """Declare a function that changes nothing. `Endpoint` explains the parameters."""
+    return _register(command=command, data=data, **printing)
 
 
 def action(
-    command: str, *, title: str, consequence: str, done: str = "{result}", **flags: str
+    command: str,
+    *,
+    title: str,
+    consequence: str,
+    done: str = "{result}",
+    question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None,
+    danger: str = "",
+    **printing: Unpack[_Printing],
 ) -> Callable[[F], F]:
-    """Declare a function that changes something. `command` does the same: `"locks release --force"`.
-
-    The three texts are format strings over the arguments; `done` also has `result`. `flags` names the options
-    that are not called like their parameter: `for_s="--for"`.
-    """
-    return _register(command=command, title=title, consequence=consequence, done=done, flags=flags)
+    """Declare a function that changes something. `Endpoint` explains the parameters."""
+    texts = {"title": title, "consequence": consequence, "done": done, "danger": danger}
+    return _register(command=command, question=question, **texts, **printing)
 
 
 @functools.cache

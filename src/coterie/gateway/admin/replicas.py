@@ -394,9 +394,17 @@ def _values(runtime: Runtime, mapping: MergedMap[Any], held: dict[str, Entries])
     consequence="They may undo removals, or resets of counters, that were made while it was away. Its log "
     "names the affected keys.",
     done="The writes of {node} are being merged.",
+    json=lambda given: {"accepted": given.node},
 )
 async def accept_replica(runtime: Runtime, node: str) -> None:
-    """End the quarantine of a node. Raises `NotFound`, or `Conflict` if it is not quarantined."""
+    """Merge the writes of NODE, which is quarantined.
+
+    A forgotten node is quarantined if it returns with writes that may undo removals whose tombstones are
+    gone. Its log names the keys, and `coterie maps compare` shows both values.
+
+    Examples:
+        coterie maps accept shop.py shop-3
+    """
     await _block(runtime).accept(node)
 
 
@@ -406,7 +414,15 @@ async def accept_replica(runtime: Runtime, node: str) -> None:
     consequence="The other nodes stop keeping changes for it, and rebuild its partitions. Writes that only "
     "it has are lost unless it returns with its disk.",
     done="The other nodes no longer wait for {node}.",
+    json=lambda given: {"forgotten": given.node},
 )
 async def forget_replica(runtime: Runtime, node: str) -> None:
-    """Stop waiting for a node. Raises `NotFound`, or `Conflict` if it is running."""
+    """Stop waiting for NODE, which is gone for good.
+
+    The other nodes drop the history and the tombstones that they kept for it, and rebuild its partitions. If
+    it returns after all, its writes are merged, unless they may undo removals: see `coterie maps accept`.
+
+    Examples:
+        coterie maps forget shop.py shop-3
+    """
     await _block(runtime).forget(node)

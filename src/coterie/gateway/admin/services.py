@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import (
-    AsyncGenerator,
-    Iterator,
-)
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
@@ -29,7 +26,7 @@ from ...errors import InvalidArgument, most_similar
 from ...kernel import NodeConfig, Runtime
 from ...ports.codec import type_name
 from .cluster import ask_all, members_of
-from .registry import action, query
+from .registry import Table, action, query
 from .values import for_tenant, schema_of
 
 __all__ = [
@@ -254,9 +251,13 @@ class Breakers(msgspec.Struct, frozen=True):
     silent: list[str]
 
 
-@query("breakers")
+@query("breakers", table=Table("node method peer state", of="breakers", empty="No breaker is open."))
 async def breakers(runtime: Runtime) -> Breakers:
-    """Return the circuit breakers of all nodes that are not closed."""
+    """Show the circuit breakers of service clients that are open or half-open, on all nodes.
+
+    Examples:
+        coterie breakers examples/shop.py
+    """
     answers = await ask_all(runtime, "breakers", list[tuple[str, str, str]])
     names = {each.address: each.name for each in members_of(runtime)}
     found = [

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from base64 import b64encode
-from collections.abc import (
-    AsyncIterator,
-    Collection,
-)
+from collections.abc import AsyncIterator, Collection
 from contextlib import aclosing
+from datetime import UTC, datetime
 from typing import Annotated, Any
 
 import msgspec
@@ -19,13 +18,14 @@ from ...events.dead_letters import DeadLetter, DeadLetters
 from ...events.external import ExternalLog
 from ...events.facts import TopicFacts, facts_of, with_rates
 from ...kernel import Runtime
-from .registry import action, find, query
-from .values import Limit, json_of, shown
+from .registry import Cli, action, find, query
+from .values import Listed, json_of, shown
 
 __all__ = [
     "MAX_COUNTED",
     "Letter",
     "Letters",
+    "TopicName",
     "TopicSummary",
     "dead_letters",
     "drop_dead_letters",
@@ -36,6 +36,11 @@ __all__ = [
 
 MAX_COUNTED = 10_000
 """Dead letters have to be read to be counted, so the count stops here."""
+
+TopicName = Annotated[str, Cli(metavar="TOPIC")]
+_Ids = Annotated[tuple[str, ...], Cli(metavar="ID")]
+_Group = Annotated[str, Cli(help="Only the letters of this group.")]
+_All = Annotated[bool, Cli(help="All open letters, or all of --group.")]
 
 
 class TopicSummary(TopicFacts, frozen=True, kw_only=True):
@@ -71,11 +76,23 @@ def _find(runtime: Runtime, name: str) -> Topic[Any]:
     return find("topic", name, runtime.app.declared(Topic))
 
 
-@query("topics list")
+@query("topics list", json="topics")
 async def topics(
-    runtime: Runtime, name: str = "", *, interval: Annotated[float, msgspec.Meta(ge=0, le=5)] = 0
+    runtime: Runtime,
+    name: TopicName = "",
+    *,
+    interval: Annotated[float, msgspec.Meta(ge=0, le=5), Cli(default=2, most=3600)] = 0,
 ) -> list[TopicSummary]:
-    """Return all topics, or the one called `name`. With `interval`, measure rates for that many seconds."""
+    """Show each group's lag, its rate, and the age of its oldest unhandled event.
+
+    Options:
+        --interval SECONDS: Measure rates for this long.
+
+    Examples:
+        coterie topics shop:app
+        coterie topics shop:app orders                 # each partition, too
+        coterie topics shop:app --interval 0 --json    # at once, without rates
+    """
     chosen = [_find(runtime, name)] if name else runtime.app.declared(Topic).values()
     return await asyncio.gather(*(_measure(runtime, topic, interval) for topic in chosen))
 
@@ -109,11 +126,26 @@ async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> Asy
         yield letter
 
 
-@query("topics dead-letters show", data=True)
+def _decoded(found: Letters) -> dict[str, object]:
+    """Return letters for other programs: with ISO times, and the events as values instead of text."""
+    letters = []
+    for each in found.dead_letters:
+        facts = msgspec.structs.asdict(each) | {"time": datetime.fromtimestamp(each.time, UTC).isoformat()}
+        value, raw = facts.pop("value"), facts.pop("value_base64")
+        letters.append(facts | ({"value_base64": raw} if value is None else {"value": json.loads(value)}))
+    return {"dead_letters": letters, "more": found.more}
+
+
+@query("topics dead-letters show", data=True, json=lambda given: _decoded(given.result))
 async def dead_letters(
-    runtime: Runtime, name: str, ids: tuple[str, ...] = (), *, group: str = "", limit: Limit = 100
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: Listed = 100
 ) -> Letters:
-    """Return the open dead letters of a topic, or those with these `ids`."""
+    """List the open dead letters of TOPIC, or show those with an ID in full.
+
+    Examples:
+        coterie topics dead-letters show shop:app orders
+        coterie topics dead-letters show shop:app orders 3:17     # the whole event, and the traceback
+    """
     topic, found = _find(runtime, name), list[Letter]()
     async for letter in _chosen(DeadLetters(runtime, topic), ids, group):
         if len(found) == limit:
@@ -135,17 +167,28 @@ async def dead_letters(
     consequence="Only the group that gave an event up gets it again, after the events that are waiting. "
     "Unless the cause is fixed, it becomes a dead letter again.",
     done="Dead letters replayed: {result}.",
+    json="replayed",
 )
 async def replay_dead_letters(
     runtime: Runtime,
-    name: str,
-    ids: tuple[str, ...] = (),
+    name: TopicName,
+    ids: _Ids = (),
     *,
-    group: str = "",
-    all_: bool = False,
+    group: _Group = "",
+    all_: _All = False,
     external: bool = False,
 ) -> int:
-    """Deliver dead letters again, and return how many."""
+    """Deliver dead letters of TOPIC again, each only to the group that gave it up.
+
+    The event keeps its id, and goes to the end of its partition. Repeating the command is safe.
+
+    Options:
+        --external: Allow this on a topic that other programs read, too.
+
+    Examples:
+        coterie topics dead-letters replay shop:app orders 3:17 0:4
+        coterie topics dead-letters replay shop:app orders --all --group mail
+    """
     if isinstance(_find(runtime, name).binding().log, ExternalLog) and not external:
         raise InvalidArgument(
             f"a replay writes to the external topic {name!r}, so other programs get the events again",
@@ -160,11 +203,16 @@ async def replay_dead_letters(
     title="Drop dead letters of {name}: {ids}?",
     consequence="The group will never handle these events. Their data is kept until its retention ends.",
     done="Dead letters dropped: {result}.",
+    json="dropped",
 )
 async def drop_dead_letters(
-    runtime: Runtime, name: str, ids: tuple[str, ...] = (), *, group: str = "", all_: bool = False
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", all_: _All = False
 ) -> int:
-    """Close dead letters without handling them, and return how many."""
+    """Close dead letters of TOPIC without handling them. Their data is kept until its retention ends.
+
+    Examples:
+        coterie topics dead-letters drop shop:app orders 3:17
+    """
     letters = await _to_resolve(runtime, name, ids, all_=all_)
     return sum([await letters.drop(each) async for each in _chosen(letters, ids, group)])
 

@@ -3,47 +3,40 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import (
-    AsyncGenerator,
-    Awaitable,
-    Callable,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
 from ...errors import Conflict, CoterieError, InvalidArgument, NotFound, Overloaded, most_similar
 from ...kernel import Declarations, Runtime
 from ...work.workflows import Head, Runs, Signal, Status
-from ...work.workflows.history import (
-    Filter,
-    fork,
-    runs_in_pages,
-    terminate,
-)
-from .registry import action
+from ...work.workflows.history import Filter, find_runs, fork, runs_in_pages, terminate
+from .registry import PROGRESS, Cli, action
 from .text import counted
-from .workflows import runs_of
+from .values import Json
+from .workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
 
 __all__ = [
-    "CANCEL",
-    "RESUME",
-    "RETRY",
-    "TERMINATE",
-    "Change",
     "Changed",
     "Refusal",
-    "change_runs",
+    "cancel_runs",
     "fork_runs",
-    "forking",
-    "selection",
+    "resume_runs",
+    "retry_runs",
     "signal_runs",
-    "signalling",
+    "terminate_runs",
 ]
 
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+_All = Annotated[bool, Cli(help="All runs that the command applies to.")]
+
 _AT_ONCE = 50
+_MAX_COUNTED = 1000
+"""How many runs are counted before somebody is asked."""
 _OPEN = Filter().statuses
 _REFUSALS = (Conflict, InvalidArgument, NotFound, Overloaded)
 """The errors that are about one run, and not about all."""
@@ -55,8 +48,6 @@ class Change:
 
     verb: str
     """What it does, for the question before it."""
-    done: str
-    """What is said of a run after it."""
     statuses: tuple[Status, ...]
     """Where a filter looks by default."""
     may: Callable[[Head], bool]
@@ -95,38 +86,36 @@ def _if_done(act: Callable[[Runs, str], Awaitable[bool]]) -> Callable[[Runs, str
     return acted
 
 
-CANCEL: Change = Change(
+_CANCEL = Change(
     "cancel them: what they have done is undone",
-    "is being undone",
     _OPEN,
     lambda head: not head.has_ended and head.cause is None,
     _if_done(Runs.cancel),
 )
-TERMINATE: Change = Change(
+_TERMINATE = Change(
     "terminate them, and undo nothing",
-    "was terminated",
     (Status.PARKED,),
     lambda head: not head.has_ended,
     _if_done(terminate),
 )
-RESUME: Change = Change(
+_RESUME = Change(
     "resume them at the step where they stopped",
-    "was resumed",
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
     _if_done(Runs.resume),
 )
-RETRY: Change = Change(
+_RETRY = Change(
     "start them again, from the beginning",
-    "runs again",
     (Status.FAILED,),
     lambda head: head.status in {Status.FAILED, Status.CANCELLED},
     _if_done(Runs.retry),
 )
 
 
-def forking(step: str, id_: str) -> Change:
+def _forking(step: str, id_: str, paths: Paths) -> Change:
     """Return the change that forks runs at a step."""
+    if id_ and len(paths) != 1:
+        raise InvalidArgument("--id is for one run", hint="leave it out: each new run gets an id of its own")
 
     async def act(runs: Runs, path: str) -> str:
         head = await runs.read(path)
@@ -134,14 +123,13 @@ def forking(step: str, id_: str) -> Change:
 
     return Change(
         f"start a new run for each, which begins with what was done before {step!r}",
-        "has started",
         (Status.PARKED, Status.FAILED),
         lambda _head: True,
         act,
     )
 
 
-def signalling(app: Declarations, name: str, value: str) -> Change:
+def _signalling(app: Declarations, name: str, value: str) -> Change:
     """Return the change that gives runs a signal, whose `value` is JSON."""
     signals = app.declared(Signal)
     declared = signals.get(name)
@@ -157,14 +145,13 @@ def signalling(app: Declarations, name: str, value: str) -> Change:
 
     return Change(
         f"give them the signal {name!r}",
-        f"has the signal {name!r}",
         (Status.DUE,),
         lambda head: not head.has_ended and (head.status is not Status.DUE or name in head.signals),
         act,
     )
 
 
-def selection(
+def _selection(
     change: Change,
     paths: Sequence[str],
     statuses: Sequence[str],
@@ -183,13 +170,7 @@ def selection(
     return Filter(statuses=wanted, workflow=workflow, attributes=attributes or {})
 
 
-async def change_runs(
-    runs: Runs,
-    change: Change,
-    paths: Sequence[str],
-    wanted: Filter,
-    progress: Callable[[Changed], None] = lambda _: None,
-) -> Changed:
+async def _change_runs(runs: Runs, change: Change, paths: Paths, wanted: Filter) -> Changed:
     """Change the runs in `paths`, or else all that are `wanted`. Each run is changed on its own."""
     outcome = Changed([], [], {})
     try:
@@ -197,7 +178,7 @@ async def change_runs(
             async for page in pages:
                 for first in range(0, len(page), _AT_ONCE):
                     await _change(runs, change, page[first : first + _AT_ONCE], outcome)
-                    progress(outcome)
+                    PROGRESS.get()(f"{len(outcome.changed):,} runs so far")
     except CoterieError as error:
         if outcome.changed:
             error.add_note(
@@ -229,78 +210,175 @@ async def _change(runs: Runs, change: Change, paths: Sequence[str], outcome: Cha
             (outcome.changed if result else outcome.left).append(result or path)
 
 
-_FLAGS = {"statuses": "--status", "attributes": "--with"}
+def _action(
+    verb: str,
+    change_of: Callable[[Runtime, SimpleNamespace], Change],
+    *,
+    title: str,
+    consequence: str,
+    done: str,
+) -> Callable[[F], F]:
+    """Declare `coterie workflows VERB`. It asks before it changes runs that were not named."""
+
+    async def question(runtime: Runtime, given: SimpleNamespace) -> str:
+        if given.paths:
+            return ""
+        change = change_of(runtime, given)
+        wanted = _selection(change, (), given.statuses, given.workflow, given.attributes, all_=given.all_)
+        if not (found := await find_runs(runs_of(runtime), wanted, may=change.may, limit=_MAX_COUNTED)):
+            return ""
+        count = counted(len(found), "run") + " or more" * (len(found) == _MAX_COUNTED)
+        named = ", ".join(head.path for head in found[:3]) + " and others" * (len(found) > 3)
+        return f"this finds {count}: {named}. It will {change.verb}"
+
+    return action(
+        f"workflows {verb} --yes",
+        title=title,
+        consequence=consequence,
+        done=f"{done} {{result}}.",
+        question=question,
+        json=verb,
+        failed=lambda outcome: outcome.refused,
+    )
 
 
-def _declare(verb: str, change: Change, done: str, consequence: str) -> None:
-    """Declare the action `VERB_runs`."""
+def _declare(
+    verb: str, change: Change, done: str, consequence: str, doc: str
+) -> Callable[..., Awaitable[Changed]]:
+    """Declare and return the action `VERB_runs`, which takes nothing but a choice of runs."""
 
     async def act(
         runtime: Runtime,
-        paths: tuple[str, ...] = (),
+        paths: Paths = (),
         *,
-        statuses: tuple[Status, ...] = (),
-        workflow: str = "",
-        attributes: dict[str, str] | None = None,
-        all_: bool = False,
+        statuses: Statuses = (),
+        workflow: WorkflowName = "",
+        attributes: Attributes = None,
+        all_: _All = False,
     ) -> Changed:
-        wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
-        return await change_runs(runs_of(runtime), change, paths, wanted)
+        wanted = _selection(change, paths, statuses, workflow, attributes, all_=all_)
+        return await _change_runs(runs_of(runtime), change, paths, wanted)
 
-    act.__name__, act.__doc__ = f"{verb}_runs", consequence
-    title, done = f"{verb.title()} {{paths}}?", f"{done} {{result}}."
-    action(f"workflows {verb} --yes", title=title, consequence=consequence, done=done, **_FLAGS)(act)
-
-
-_declare("cancel", CANCEL, "Cancelled", "Each run undoes what it has done, the newest step first.")
-_declare("resume", RESUME, "Resumed", "Each run continues at the step where it stopped. Fix the cause first.")
-_declare("retry", RETRY, "Restarted", "Each run starts from the beginning, and executes all its steps again.")
-_declare("terminate", TERMINATE, "Terminated", "Each run ends at once. Nothing that it has done is undone.")
+    act.__name__, act.__doc__ = f"{verb}_runs", doc
+    title = f"{verb.title()} {{paths}}?"
+    return _action(verb, lambda *_: change, title=title, consequence=consequence, done=done)(act)
 
 
-@action(
-    "workflows fork --yes",
+cancel_runs = _declare(
+    "cancel",
+    _CANCEL,
+    "Cancelled",
+    "Each run undoes what it has done, the newest step first.",
+    """Cancel runs: a node undoes what they have done. Those that have ended are left as they are.
+
+    Examples:
+        coterie workflows cancel shop:app checkout/order-7
+        coterie workflows cancel shop:app --with customer=ada
+    """,
+)
+resume_runs = _declare(
+    "resume",
+    _RESUME,
+    "Resumed",
+    "Each run continues at the step where it stopped. Fix the cause first.",
+    """Resume parked runs at the step where they stopped. Fix the cause first.
+
+    Examples:
+        coterie workflows resume shop:app checkout/order-7
+        coterie workflows resume shop:app --workflow checkout --yes
+    """,
+)
+retry_runs = _declare(
+    "retry",
+    _RETRY,
+    "Restarted",
+    "Each run starts from the beginning, and executes all its steps again.",
+    """Restart failed or cancelled runs from the beginning. By default, a filter selects failed runs.
+
+    Examples:
+        coterie workflows retry shop:app checkout/order-7
+        coterie workflows retry shop:app --status failed --status cancelled --workflow checkout
+    """,
+)
+terminate_runs = _declare(
+    "terminate",
+    _TERMINATE,
+    "Terminated",
+    "Each run ends at once. Nothing that it has done is undone.",
+    """End runs without undoing anything: the last resort for runs that can neither finish nor be cancelled.
+
+    Needs no node. By default, a filter selects parked runs.
+
+    Examples:
+        coterie workflows terminate shop:app checkout/order-7
+        coterie workflows terminate shop:app --workflow checkout@1 --status due   # its code is gone
+    """,
+)
+
+
+@_action(
+    "fork",
+    lambda _, given: _forking(given.from_step, given.id_, given.paths),
     title="Fork {paths}?",
     consequence="A new run reuses the results before step {from_step}, and executes the rest again. "
     "The original stays as it is.",
-    done="Started {result}.",
-    **_FLAGS,
+    done="Started",
 )
 async def fork_runs(
     runtime: Runtime,
-    paths: tuple[str, ...] = (),
+    paths: Paths = (),
     *,
     from_step: str,
-    statuses: tuple[Status, ...] = (),
-    workflow: str = "",
-    attributes: dict[str, str] | None = None,
-    all_: bool = False,
+    id_: str = "",
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
+    all_: _All = False,
 ) -> Changed:
-    """Fork runs at a step, given by its name or number. The result names the new runs."""
-    change = forking(from_step, "")
-    wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
-    return await change_runs(runs_of(runtime), change, paths, wanted)
+    """Start new runs that reuse what other runs did before a step. The originals stay as they are.
+
+    The new run never undoes what it has not done itself. A filter selects parked and failed runs by default.
+
+    Options:
+        --from-step STEP: Where the new run begins: a name, or a number.
+        --id: The id of the new run; by default the old one and the step.
+
+    Examples:
+        coterie workflows fork shop:app checkout/order-7 --from-step charge
+        coterie workflows fork shop:app checkout/order-7 --from-step 3 --id order-7-again
+        coterie workflows fork shop:app --workflow checkout --status done --from-step mail
+    """
+    change = _forking(from_step, id_, paths)
+    wanted = _selection(change, paths, statuses, workflow, attributes, all_=all_)
+    return await _change_runs(runs_of(runtime), change, paths, wanted)
 
 
-@action(
-    "workflows signal --yes",
+@_action(
+    "signal",
+    lambda runtime, given: _signalling(runtime.app, given.name, given.value),
     title="Send the signal {name} to {paths}?",
     consequence="A run that waits for this signal continues. A signal cannot be taken back.",
-    done="Signalled {result}.",
-    **_FLAGS,
+    done="Signalled",
 )
 async def signal_runs(
     runtime: Runtime,
     name: str,
-    value: str,
-    paths: tuple[str, ...] = (),
+    value: Json,
+    paths: Paths = (),
     *,
-    statuses: tuple[Status, ...] = (),
-    workflow: str = "",
-    attributes: dict[str, str] | None = None,
-    all_: bool = False,
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
+    all_: _All = False,
 ) -> Changed:
-    """Give runs a signal, whose `value` is JSON."""
-    change = signalling(runtime.app, name, value)
-    wanted = selection(change, paths, statuses, workflow, attributes, all_=all_)
-    return await change_runs(runs_of(runtime), change, paths, wanted)
+    """Give runs the signal NAME. VALUE is JSON; `-` reads it from standard input.
+
+    A filter selects the runs that wait for it now.
+
+    Examples:
+        coterie workflows signal shop:app approved true expense/trip-to-rome
+        coterie workflows signal shop:app approved true --with customer=ada   # those that wait for it
+    """
+    change = _signalling(runtime.app, name, value)
+    wanted = _selection(change, paths, statuses, workflow, attributes, all_=all_)
+    return await _change_runs(runs_of(runtime), change, paths, wanted)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -12,27 +12,24 @@ from ...errors import NotFound
 from ...kernel import Runtime
 from ...kernel.telemetry.logs import redact
 from ...work.workflows import Head, Runs, Signal, Status, Workflow
-from ...work.workflows.history import (
-    Filter,
-    count_runs,
-    find_runs,
-    last_step_at,
-    queries_of,
-    read_run,
-)
+from ...work.workflows.history import Filter, count_runs, find_runs, last_step_at, queries_of, read_run
 from ...work.workflows.replay import Replayed, replay
-from .registry import query
+from .registry import Cli, query
 from .text import moment, span
 from .timeline import Step, steps_of
 from .values import Limit, shown
 
 __all__ = [
+    "Attributes",
     "Choice",
+    "Paths",
     "RunCounts",
     "RunDetail",
     "RunList",
     "RunSummary",
     "RunValues",
+    "Statuses",
+    "WorkflowName",
     "list_runs",
     "notes_of",
     "run_counts",
@@ -45,6 +42,17 @@ _SLOW_S = 60.0
 """A step that takes longer is worth a note."""
 _AT_ONCE = 50
 _MAX_COUNTED = 1000
+
+
+Paths = Annotated[tuple[str, ...], Cli(metavar="RUN")]
+Statuses = Annotated[tuple[Status, ...], Cli("--status", help="Only runs with this status; can be repeated.")]
+WorkflowName = Annotated[
+    str, Cli(metavar="NAME", help="Only runs of this workflow, or of a version: checkout@1.")
+]
+Attributes = Annotated[
+    dict[str, str] | None,
+    Cli("--with", help="Only runs that were started with this attribute; can be repeated."),
+]
 
 
 class RunCounts(msgspec.Struct, frozen=True):
@@ -133,9 +141,9 @@ async def run_counts(runtime: Runtime) -> RunCounts:
 async def list_runs(
     runtime: Runtime,
     *,
-    statuses: tuple[Status, ...] = (),
-    workflow: str = "",
-    attributes: dict[str, str] | None = None,
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
     search: str = "",
     limit: Limit = 100,
 ) -> RunList:

@@ -1,0 +1,301 @@
+"""Makes commands of functions: arguments and options from the signature, help from the docstring.
+
+`gateway/admin/registry.py` says how such a function is written. A command comes about in one of three ways:
+
+- `generate(endpoint)` does all that the registry's entry says, and prints its table or its sentence.
+- `@view(function)` does the same, but draws the result itself.
+- `@command(words)` is for what only a terminal can do, or what takes several queries.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from enum import Enum
+from pathlib import Path
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+
+import click
+import msgspec
+
+from ..errors import InvalidArgument
+from ..gateway.admin.cluster import members_of
+from ..gateway.admin.registry import PROGRESS, Cli, Endpoint, Parameter, Table, endpoints, parameters_of
+from ..kernel import Runtime
+from ..node import App, NodeConfig
+from ..node.settings import Setting
+from . import options
+from .options import Command, load, no_node, read_json, seconds, with_runtime
+from .output import echo, pick, print_json, print_rows, visible
+
+__all__ = ["File", "Generated", "Program", "command", "confirm", "generate", "print_result", "view"]
+
+T = TypeVar("T")
+_Decorator = Callable[[Any], Any]
+
+File = Annotated[Path, Cli(parse=click.Path(dir_okay=False, path_type=Path))]
+"""A path that is not a folder."""
+
+_SECTION = re.compile(r"^(Options|Examples):\n", re.MULTILINE)
+_OPTION = re.compile(r"^    (--[\w-]+) ?(\S*): (.+(?:\n {8}.+)*)", re.MULTILINE)
+_PROGRESS_S = 5.0
+_TYPES: dict[object, click.ParamType[Any]] = {
+    str: click.STRING,
+    int: click.INT,
+    float: click.FLOAT,
+    datetime: click.DateTime(),
+    Path: click.Path(path_type=Path),
+}
+
+
+@dataclass(frozen=True)
+class Program:
+    """The program that a command was given as TARGET, loaded, and whether `--json` was asked for."""
+
+    target: str
+    app: App
+    config: NodeConfig
+    settings: list[Setting]
+    json: bool
+
+    def run(self, body: Callable[[Runtime], Awaitable[T]], *, empty: Callable[[T], bool] | None = None) -> T:
+        """Connect to the engine and return the result of `body`: see `with_runtime`."""
+        return with_runtime(self.app, self.config, body, empty=empty)
+
+    def ask(self, body: Callable[[Runtime], Awaitable[T]]) -> T:
+        """Do as `run`, but raise `Unavailable` if no node runs."""
+
+        async def if_any(runtime: Runtime) -> T:
+            if not members_of(runtime):
+                raise no_node(self.app, self.config, self.target)
+            return await body(runtime)
+
+        return self.run(if_any)
+
+    def report(self, text: str, **facts: object) -> None:
+        """Print `text` for a person, unless it is empty, or `facts` for a machine."""
+        if self.json:
+            print_json(facts)
+        elif text:
+            echo(text)
+
+
+class Generated(Command):
+    """A command that was made of a function."""
+
+    def __init__(self, words: str, **settings: Any) -> None:
+        super().__init__(words.rpartition(" ")[2], **settings)
+        self.words = words
+
+
+def command(
+    words: str, shared: Sequence[_Decorator] = (options.engine_options, options.as_json)
+) -> Callable[[Callable[..., None]], Generated]:
+    """Make a command of a function whose first parameter is the `Program`, and add the `shared` options."""
+    return lambda function: _build(words, function, function, shared)
+
+
+def view(
+    function: Callable[..., Awaitable[T]], *, empty: Callable[[T], bool] | None = None
+) -> Callable[[Callable[[T, SimpleNamespace], None]], Generated]:
+    """Generate the command of a query or an action, with a function that shows its result to a person.
+
+    That also gets the arguments, and `target`. For `empty`, see `with_runtime`.
+    """
+    return lambda show: generate(endpoints()[function.__name__], show, empty)
+
+
+def generate(
+    endpoint: Endpoint,
+    show: Callable[[Any, SimpleNamespace], None] | None = None,
+    empty: Callable[[Any], bool] | None = None,
+) -> Generated:
+    """Return the command of a query or an action."""
+
+    def run(program: Program, *, yes: bool = False, force: bool = False, **arguments: Any) -> None:
+        given, question = SimpleNamespace(target=program.target, **arguments), endpoint.question
+        if endpoint.danger and not force:
+            raise InvalidArgument(endpoint.danger.format_map(arguments), hint="if you are sure, add --force")
+        # Nothing is connected while a person thinks.
+        if question and not yes and (asked := program.run(lambda runtime: question(runtime, given))):
+            confirm(program, asked)
+        PROGRESS.set(_progress())
+        given.result = program.run(lambda runtime: endpoint.function(runtime, **arguments), empty=empty)
+        if program.json and callable(endpoint.json):
+            print_json(endpoint.json(given))
+        elif program.json:
+            print_json({endpoint.json: given.result} if endpoint.json else given.result)
+        elif show is not None:
+            show(given.result, given)
+        elif endpoint.table is not None:
+            print_result(endpoint.table, given.result)
+        else:
+            echo(visible(endpoint.report(arguments, given.result)))
+        if endpoint.failed(given.result):
+            sys.exit(1)
+
+    consent = []
+    if endpoint.question:
+        consent.append(click.Option(["--yes"], is_flag=True, help="Do not ask for confirmation."))
+    if endpoint.danger:
+        consent.append(click.Option(["--force"], is_flag=True, help="Do it in spite of the danger."))
+    return _build(endpoint.words, endpoint.function, run, (options.engine_options, options.as_json), consent)
+
+
+def print_result(table: Table, result: Any) -> None:
+    """Print a result as the registry describes it, and name the nodes that are missing from it."""
+    rows = getattr(result, table.of) if table.of else result
+    print_rows((pick(row, table.columns) for row in rows), table.empty)
+    if silent := getattr(result, "silent", None):
+        echo(visible(f"No answer from {', '.join(silent)}."))
+
+
+def confirm(program: Program, consequence: str) -> None:
+    """Return if a person accepts `consequence`. A script gets an error that names it."""
+    if program.json or not sys.stdin.isatty():
+        raise InvalidArgument(f"this needs confirmation: {consequence}", hint="add --yes")
+    click.confirm(visible(f"{consequence[0].upper()}{consequence[1:]}. Continue?"), abort=True)
+
+
+def _progress() -> Callable[[str], None]:
+    """Return a function that prints what it is told, but only every few seconds."""
+    told_s = time.monotonic()
+
+    def tell(text: str) -> None:
+        nonlocal told_s
+        if time.monotonic() > told_s + _PROGRESS_S:
+            told_s = time.monotonic()
+            echo(text, err=True)
+
+    return tell
+
+
+def _build(
+    words: str,
+    declaration: Callable[..., object],
+    run: Callable[..., None],
+    shared: Sequence[_Decorator],
+    extra: Sequence[click.Parameter] = (),
+) -> Generated:
+    """Return a command that has the parameters and the help of `declaration`, and calls `run`."""
+    text, *parts = _SECTION.split(inspect.getdoc(declaration) or "")
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    helps = {flag: (metavar, help_) for flag, metavar, help_ in _OPTION.findall(sections.get("Options", ""))}
+    own = [_parameter(each, *helps.get(each.flag, ("", ""))) for each in parameters_of(declaration)]
+    own += extra
+
+    def callback(target: str, *, json_: bool = False, **given: Any) -> None:
+        arguments = {str(each.name): given.pop(str(each.name)) for each in own}
+        run(Program(target, *load(target, given), json_), **arguments)
+
+    examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))
+    params = [click.Argument(["target"]), *own]
+    made = Generated(words, callback=callback, params=params, help=text, epilog=examples)
+    for add in shared:
+        add(made)
+    return made
+
+
+def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Parameter:
+    """Return an argument or an option for click."""
+    cli, (tp, bounds) = parameter.cli, _unwrapped(parameter.type)
+    many = get_origin(tp) in {tuple, dict}
+    default = parameter.default if cli.default is None else cli.default
+    required = default is msgspec.NODEFAULT
+    settings: dict[str, Any] = {"required": required}
+    if cli.time:
+        least, most = cli.time
+        settings["callback"] = lambda context, option, text: seconds(context, option, text, most, least)
+        metavar, default = "TIME", _time_text(default)
+    elif cli.parse:
+        settings["type"] = cli.parse
+    elif cli.json:
+        settings["callback"] = _json
+    elif get_origin(tp) is dict:
+        settings["callback"], metavar = _pairs, "NAME=VALUE"
+    elif tp is not bool:
+        settings["type"] = click.Choice(cli.choices) if cli.choices else _type(tp, bounds, cli.most)
+    if not required and not many and default is not None and default is not False:
+        settings["default"] = default
+    if not parameter.flag:
+        name = cli.metavar or parameter.name.rstrip("_").upper()
+        name = (name if required else f"[{name}]") + "..." * many
+        return click.Argument(
+            [parameter.name], metavar=name, nargs=-1 if many else 1, envvar=cli.variable, **settings
+        )
+    if tp is bool:
+        settings["is_flag"] = True
+    return click.Option(
+        [parameter.flag, parameter.name],
+        multiple=many,
+        metavar=metavar or cli.metavar or None,
+        help=" ".join(help_.split()) or cli.help,
+        show_default=bool(settings.get("default")),
+        **settings,
+    )
+
+
+def _unwrapped(tp: Any) -> tuple[Any, msgspec.Meta]:
+    """Return a type without `Annotated` and `| None`, and its bounds."""
+    bounds = msgspec.Meta()
+    while get_origin(tp) in {Annotated, Union, UnionType}:
+        tp, *notes = (each for each in get_args(tp) if each is not NoneType)
+        bounds = next((each for each in notes if isinstance(each, msgspec.Meta)), bounds)
+    return tp, bounds
+
+
+def _type(tp: Any, bounds: msgspec.Meta, most: float | None) -> click.ParamType[Any]:
+    if get_origin(tp) is tuple:
+        tp = get_args(tp)[0]
+    if get_origin(tp) is Literal:
+        return click.Choice(get_args(tp))
+    if issubclass(tp, Enum):
+        return _Members(tp)
+    least, most = bounds.gt if bounds.ge is None else bounds.ge, most or bounds.le
+    if least is None:
+        return _TYPES[tp]
+    limited: Callable[..., click.ParamType[Any]] = click.IntRange if tp is int else _FloatRange
+    return limited(least, None if most == math.inf else most, min_open=bounds.ge is None)
+
+
+class _FloatRange(click.FloatRange):
+    """Unlike click's range, this refuses nan."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if math.isnan(number := super().convert(value, param, ctx)):
+            self.fail("nan is not a number.", param, ctx)
+        return number
+
+
+class _Members(click.Choice[Enum]):
+    """The members of an enum, written as their values."""
+
+    def normalize_choice(self, choice: object, ctx: click.Context | None) -> str:
+        return str(choice.value if isinstance(choice, Enum) else choice)
+
+
+def _time_text(time_s: float) -> str:
+    """Return seconds as an option takes them, in the largest unit that fits: 15m."""
+    for unit, size_s in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
+        if time_s % size_s == 0:
+            return f"{time_s / size_s:g}{unit}"
+    return f"{time_s * 1000:g}ms"
+
+
+def _json(_: click.Context, parameter: click.Parameter, text: str) -> str:
+    hint = """put it in quotes for the shell: '{"most": 5}'. Text takes quotes of its own: '"like this"'"""
+    return read_json(text, str(parameter.name).upper(), hint)
+
+
+def _pairs(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
+    for text in given:
+        if not text.partition("=")[2]:
+            raise click.BadParameter(f"{text!r} has no value; write it as NAME=VALUE")
+    return dict(text.split("=", 1) for text in given)

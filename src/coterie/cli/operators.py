@@ -1,0 +1,97 @@
+"""The operators' commands as a tree: one for each entry of the admin registry, and those of the terminal."""
+
+from __future__ import annotations
+
+import functools
+
+import click
+
+from ..gateway.admin.registry import endpoints
+from . import (
+    actors,
+    api_keys,
+    audit,
+    ca,
+    call,
+    can,
+    chaos,
+    config,
+    data,
+    doctor,
+    errors,
+    in_doubt,
+    jobs,
+    locks,
+    maps,
+    policies,
+    rekey,
+    replicas,
+    status,
+    top,
+    topics,
+    trace,
+    workflow_replays,
+    workflows,
+)
+from .generator import Generated, generate
+from .options import Group, ListGroup, epilog
+
+__all__ = ["commands"]
+
+_MODULES = (
+    *(actors, api_keys, audit, ca, call, can, chaos, config, data, doctor, errors, in_doubt, jobs, locks),
+    *(maps, policies, rekey, replicas, status, top, topics, trace, workflow_replays, workflows),
+)
+_GROUPS = {
+    "actors": "Show where actors live, which are hot, and their reminders.",
+    "api-keys": "Create, list and revoke the keys with which programs call over HTTP.\n\n"
+    "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
+    "audit": "Show who did what, and check that nobody has changed the record.",
+    "ca": "Run a certificate authority that gives each host a name of its own.\n\n"
+    "Begin with `coterie ca init TARGET`. Then `coterie ca issue` writes the files for each host.",
+    "chaos": "Inject faults into the nodes of `coterie up --chaos`, and watch them recover.\n\n"
+    "Each fault ends by itself. Name nodes as shop-1, as shop-1,shop-2, or as zone:a.",
+    "config": "Show the settings of a node, and change the configuration that all nodes share.",
+    "data": "Move the data of an app to another engine, or keep it in a file.\n\n"
+    "That is all that its maps, sequences, schedules and configurations hold, the replies of idempotent "
+    "calls, and topics. Locks and memberships end with the nodes that hold them. Eventual and causal maps "
+    "are not in the engine: they go between a file and the nodes' folder, --data.",
+    "in-doubt": "Show the transactions over several databases that have yet to end.",
+    "jobs": "Show what is scheduled, pause it, and start runs of workflows for past ticks.",
+    "locks": "Show who holds and waits for locks, and take one away by force.",
+    "map": "Read, write and watch the entries of a map.\n\n"
+    "Values are JSON of the map's type. Eventual and causal maps need a running node and have no versions; "
+    "`coterie maps` shows their replicas.",
+    "maps": "Show all maps, and how far their replicas agree.\n\n"
+    "The commands that read and write entries are those of `coterie map`.",
+    "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
+    "topics dead-letters": "Show, replay or drop the events that groups have given up.",
+    "workflows": "Show the runs of workflows, and cancel, resume or retry them.\n\n"
+    "The commands that change runs take names of runs, or a filter.",
+}
+
+
+@functools.cache
+def commands() -> dict[str, click.Command]:
+    """Return the commands and groups that follow `coterie`."""
+    drawn = (each for module in _MODULES for each in vars(module).values() if isinstance(each, Generated))
+    found: dict[str, click.Command] = {each.words: each for each in drawn}
+    for endpoint in endpoints().values():
+        # A query with neither a table nor a view only serves the console.
+        if endpoint.words not in found and (endpoint.acts or endpoint.table):
+            found[endpoint.words] = generate(endpoint)
+    found |= {f"maps {name}": found[f"map {name}"] for name in ("get", "put", "delete", "scan", "watch")}
+    for words in sorted(_GROUPS, reverse=True):  # The inner ones first.
+        below = [found.pop(each) for each in sorted(found) if each.rpartition(" ")[0] == words]
+        found[words] = _group(words, below)
+    return found
+
+
+def _group(words: str, below: list[click.Command]) -> click.Group:
+    """Return a group, with the first example of each of its commands."""
+    name, text = words.rpartition(" ")[2], _GROUPS[words]
+    examples = epilog(*(line.strip() for each in below for line in str(each.epilog).splitlines()[1:2]))
+    if words == "map" or all(each.name != "list" for each in below):
+        return Group(name, below, help=text, epilog=examples)
+    text += f"\n\n`coterie {words} TARGET` is short for `coterie {words} list TARGET`."
+    return ListGroup(name, below, help=text, epilog=examples)
