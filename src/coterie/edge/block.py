@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from ..calls.services import ServiceBlock, ServiceSpec
+from ..calls.services import Receiver, ServiceBlock, ServiceSpec
 from ..calls.services.contracts import Route
 from ..errors import InvalidConfiguration, Unsupported
 from ..kernel import Block, Runtime
@@ -71,6 +71,7 @@ class EdgeBlock(Block):
                 store=store, prefix=store.prefix, entropy=runtime.ports.entropy, operations=runtime.operations
             )
         self._route_calls()
+        self._refuse_messages()
         self._background.run("maintaining the edge's files", self._keep_maintaining)
         await self.edge.start()
 
@@ -106,10 +107,9 @@ class EdgeBlock(Block):
         def refuse(*_: object) -> NoReturn:
             raise Unsupported("an edge node hosts no actors", hint="call the centre instead")
 
-        if (dispatcher := self.runtime.block(ServiceBlock).dispatcher) is not None:
-            for actor in self._actors():
-                for method in actor.methods.values():
-                    dispatcher.delegate(method, refuse, refuse)
+        for actor in self._actors():
+            for method in actor.methods.values():
+                self.runtime.block(ServiceBlock).receive_with(method, Receiver(refuse, refuse))
 
     async def _keep_maintaining(self) -> None:
         while True:
@@ -117,7 +117,6 @@ class EdgeBlock(Block):
             await self.disk.maintain()
 
     async def run(self) -> None:
-        self._refuse_messages()
         for job in self.runtime.app.declared(Job).values():
             function: object = job.function
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.

@@ -16,7 +16,7 @@ import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Coroutine
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
 from ...errors import (
     CoterieError,
@@ -29,6 +29,8 @@ from ...errors import (
 )
 from ...kernel import Listener, PolicyEvent, PolicyEventKind
 from ...ports.context import CURRENT, enter, leave
+from ...ports.entropy import Entropy
+from ...ports.system import SystemEntropy
 from .breaker import Breaker, BreakerState
 from .hedging import HedgeDelay, race
 from .limiter import Limiter
@@ -38,9 +40,6 @@ from .rate import Gcra
 from .retry import RetryBudget
 from .stepping import within
 from .throttle import Throttle
-
-if TYPE_CHECKING:
-    from ...ports.entropy import Entropy
 
 __all__ = ["Guard"]
 
@@ -76,7 +75,7 @@ class Guard:
         if self.policy.hedge is not None and self.budget is None:
             self.budget = RetryBudget()
         self._listener = listener
-        self._entropy = entropy
+        self._entropy = entropy or SystemEntropy()
         self._throttle: Throttle | None = None
         self._hedging = HedgeDelay(self.policy.hedge) if self.policy.hedge else None
         self._time: Callable[[], float] | None = None
@@ -87,10 +86,6 @@ class Guard:
             rate = None if policy.rate is None else Gcra(policy.rate)
             limiter = None if policy.limit is None else Limiter(policy.limit, policy.queue, name=self.name)
             self._throttle = Throttle(self.name, rate, limiter, self._tell)
-        if self._entropy is None:
-            from ...ports.system import SystemEntropy
-
-            self._entropy = SystemEntropy()
         self._time = asyncio.get_running_loop().time
         return self._time
 
@@ -186,7 +181,7 @@ class Guard:
         retry, budget = self.policy.retry, self.budget
         if retry is None or budget is None:
             return None
-        time, entropy = cast("Callable[[], float]", self._time), cast("Entropy", self._entropy)
+        time = cast("Callable[[], float]", self._time)
         return retry.decide(
             error,
             attempt,
@@ -194,7 +189,7 @@ class Guard:
             budget=budget,
             now=time(),
             until=until,
-            chance=entropy.random(),
+            chance=self._entropy.random(),
             tell=self._tell,
         )
 

@@ -13,7 +13,7 @@ from .binding import Directory, ServiceBinding
 from .block import ServiceBlock
 from .client import ClientSpec, make_client, quorum
 from .declarations import ServiceDeclarations
-from .dispatch import Dispatcher
+from .dispatch import Dispatcher, Receiver
 from .instances import Instance, Instances
 from .overrides import Sourced
 from .plans import Plans
@@ -40,6 +40,7 @@ __all__ = [
     "Plans",
     "Policies",
     "Quorum",
+    "Receiver",
     "Replicated",
     "Replies",
     "ServiceBinding",

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from ...errors import Outcome, Unavailable
 from ...kernel import Channels, Execution
-from ...kernel.execution import before_effect, must_record
+from ...kernel.execution import before_effect
 from ...ports.context import CURRENT, Call, Metadata
 from ...ports.entropy import Entropy
 from ...ports.wire import Failure
@@ -26,7 +26,7 @@ from .registry import ErrorRegistry
 from .remote import FAIR_S, Directory, Pending, Remote
 from .spec import MethodSpec, ServiceSpec
 
-__all__ = ["Directory", "ServiceBinding", "callee"]
+__all__ = ["Directory", "Send", "ServiceBinding", "callee"]
 
 Send = Callable[[MethodPlan, tuple[Any, ...], dict[str, Any], Call, float], Coroutine[Any, Any, Any]]
 """Makes a call, given its plan, its arguments by position and by name, its caller and its deadline."""
@@ -38,6 +38,8 @@ class ServiceBinding:
     `dispatcher` answers the calls if the node hosts the service; `host` sets it later. A call that certainly
     reached no node goes to another one at once. `Retry.decide` says whether any other failure is repeated.
     A call waits for `patience_s` if no endpoint can be reached.
+
+    With `delegate`, that function makes the calls that the policy admits, and chooses their node.
     """
 
     def __init__(
@@ -51,11 +53,11 @@ class ServiceBinding:
         entropy: Entropy,
         patience_s: float = 2.0,
         dispatcher: Dispatcher | None = None,
+        delegate: Send | None = None,
     ) -> None:
         self.spec = spec
-        self._dispatcher: Dispatcher | None = None
-        self.send: Send = self._admitted
-        """Makes a call that the policy has admitted."""
+        self._dispatcher = dispatcher
+        self._delegate = delegate
         self._directory = directory
         self._channels = channels
         self._errors = errors
@@ -66,13 +68,11 @@ class ServiceBinding:
             spec.name, directory=directory, channels=channels, errors=errors, entropy=entropy
         )
         self._time = asyncio.get_running_loop().time
-        if dispatcher is not None:
-            self.host(dispatcher)
 
     @property
     def local(self) -> bool:
         """Whether calls are answered in this process."""
-        return self._dispatcher is not None and self.send == self._admitted
+        return self._dispatcher is not None and self._delegate is None
 
     def tripped(self) -> list[tuple[str, str, str]]:
         """Return the method, address and state of each breaker that is not closed."""
@@ -81,90 +81,80 @@ class ServiceBinding:
     def host(self, dispatcher: Dispatcher) -> None:
         """Let `dispatcher` answer the calls from now on, in process."""
         self._dispatcher = dispatcher
-        for plan in self.plans.values():
-            plan.managed = True
 
-    def delegate(self, send: Send) -> None:
-        """Let `send` make the calls that the policy admits. It chooses the node, and makes retries safe."""
-        self.send = send
-        for plan in self.plans.values():
-            plan.managed, plan.idempotent, plan.hedging = True, True, None
+    def call(
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+    ) -> Coroutine[Any, Any, Any]:
+        """Call `method` for the code that runs in `here`, and return its result."""
+        plan = self.plans[method.name]
+        if plan.plain and self._dispatcher is None and here.session is None:
+            return self._call_plainly(plan, args, kwargs, here)
+        return self._call(plan, args, kwargs, here)
 
-    async def call(  # noqa: C901, PLR0912 - each function call would make every call slower
-        self,
-        method: MethodSpec,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        here: Call,
-        until: float | None = None,
+    async def _call(self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call) -> Any:
+        send = self._delegate or self._send
+        deadline = self._deadline(plan, here)
+        if plan.throttle is None:
+            return await send(plan, args, kwargs, here, deadline)
+        work = partial(send, plan, args, kwargs, here, deadline)
+        return await plan.throttle.run(work, priority=plan.priority, until=deadline)
+
+    async def _call_plainly(
+        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
     ) -> Any:
-        """Call `method` for the code that runs in `here`, and return its result.
+        """Make the first attempt of a plain call to another node, and leave any further ones to `Remote`.
 
-        `until` is the deadline of a call that has passed the throttle of its policy.
+        `_call` would do the same. But most calls end here, and under load it needs 75 % more processor time.
         """
-        # This runs for each call. So it makes what only a failure needs when there is one, and counts a
-        # quick success by a mere addition.
-        plan, time = self.plans[method.name], self._time
-        now = time()
-        if until is None:
-            timeout_s = plan.timeout_s
-            if here.deadline is not None and here.deadline < now + timeout_s:
-                timeout_s = here.deadline - now
-                if timeout_s <= 0:
-                    raise too_late(method, Outcome.NOT_APPLIED)
-            if plan.managed:
-                send = self.send if plan.throttle is None else self._throttled
-                return await send(plan, args, kwargs, here, now + timeout_s)
-        else:
-            timeout_s = min(until - now, plan.attempt_timeout_s)
-            if timeout_s <= 0:
-                raise too_late(method, Outcome.NOT_APPLIED)
-        sent = method.encode_call(args, kwargs)
+        now, router = self._time(), plan.router
+        deadline = now + plan.timeout_s if here.deadline is None else self._deadline(plan, here)
+        sent, metadata = plan.method.encode_call(args, kwargs), here.metadata and _outgoing(here)
         plan.budget.fresh += 1
-        router = plan.router
         if self._directory.serving is not router.directory:
             self._remote.refresh(router, now)
-        metadata = None if here.metadata is None else _outgoing(here)
-        peer = None
-        if here.session is None:
-            peer = router.only or router.choose(
-                (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
-            )
+        peer = router.only or router.choose(
+            (), now=now, chance=self._entropy.random(), key=plan.key(args, kwargs)
+        )
         if peer is None:
-            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs, here))
-            return await self._remote.run(pending)
-        load = peer.load
-        load.pending += 1
+            return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
+        (target, body), timeout_s = sent, deadline - now
+        peer.load.pending += 1
         try:
             reply = await self._channels[peer.address].request(
-                sent[0], sent[1], timeout_s=timeout_s, metadata=metadata
+                target, body, timeout_s=timeout_s, metadata=metadata
             )
-        except BaseException as error:  # noqa: BLE001 - raised there if it cannot be repeated
-            pending = self._pending(plan, sent, metadata, until or now + timeout_s, (args, kwargs, here))
-            pause_s = self._remote.failed(pending, peer, error, now, timeout_s)
+        except BaseException as error:
+            self._remote.note_failure(plan, peer, error, now, timeout_s)
+            if not isinstance(error, Exception):
+                raise
+            pending = self._pending(plan, sent, metadata, deadline, (args, kwargs, here))
+            pause_s = self._remote.after(pending, peer, error)
         else:
-            ended = time()
-            if ended < peer.quiet_until and (took_s := ended - now) <= peer.peak_s:
-                peer.fine += 1
-                peer.seconds += took_s
-            else:
-                router.succeeded(peer, ended, ended - now)
-            return method.decode_result(reply)
+            ended = self._time()
+            router.succeeded(peer, ended, ended - now)
+            return plan.method.decode_result(reply)
         finally:
-            load.pending -= 1
+            peer.load.pending -= 1
         if pause_s:
             await asyncio.sleep(pause_s)
         return await self._remote.run(pending)
+
+    def _deadline(self, plan: MethodPlan, here: Call) -> float:
+        """Return when a call that begins now must end. Raise if its caller has no time left."""
+        now = self._time()
+        if here.deadline is None:
+            return now + plan.timeout_s
+        if here.deadline <= now:
+            raise too_late(plan.method, Outcome.NOT_APPLIED)
+        return min(here.deadline, now + plan.timeout_s)
 
     async def quorum(
         self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, quorum: Quorum
     ) -> Any:
         """Call `method` on several nodes, this one like any other, and return what enough agree on."""
         quorum.check(method)
-        now, plan, remote = self._time(), self.plans[method.name], self._remote
-        deadline = now + plan.timeout_s if here.deadline is None else min(here.deadline, now + plan.timeout_s)
-        if deadline <= now:
-            raise too_late(method, Outcome.NOT_APPLIED)
+        plan, remote = self.plans[method.name], self._remote
+        deadline = self._deadline(plan, here)
         sent = method.encode_call(args, kwargs)
         pending = self._pending(plan, sent, _outgoing(here), deadline, (args, kwargs, here))
         if plan.throttle is None:
@@ -182,42 +172,24 @@ class ServiceBinding:
     ) -> Pending:
         until = min(deadline, self._time() + self._patience_s)
         args, kwargs, here = given
-        values = (*args, *kwargs.values())
-        key = plan.key(args, kwargs)
-        return Pending(
-            plan, sent, metadata, deadline=deadline, until=until, key=key, values=values, session=here.session
-        )
+        values = (*args, *kwargs.values()) if kwargs else args
+        return Pending(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values, here.session)
 
-    def _throttled(
+    async def _send(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
-    ) -> Coroutine[Any, Any, Any]:
-        assert plan.throttle is not None  # noqa: S101 - the caller has looked
-        work = partial(self.send, plan, args, kwargs, here, deadline)
-        return plan.throttle.run(work, priority=plan.priority, until=deadline)
-
-    def _admitted(
-        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
-    ) -> Coroutine[Any, Any, Any]:
+    ) -> Any:
         """Make a call that has passed the throttle of its policy."""
         method = plan.method
-        if method.keeps_replies and must_record(here):
-            return self._once_recorded(plan, args, kwargs, here, deadline)
+        if method.keeps_replies:
+            await before_effect(here)
+        sent = method.encode_call(args, kwargs)
         if self._dispatcher is not None:
-            return self._call_here(plan, method.encode_call(args, kwargs), here, deadline)
-        if plan.simple:
-            return ServiceBinding.call(self, method, args, kwargs, here, deadline)
-        sent, metadata = method.encode_call(args, kwargs), _outgoing(here)
+            return await self._call_here(plan, sent, here, deadline)
+        metadata = _outgoing(here)
         plan.budget.fresh += 1
         if method.keeps_replies:
             metadata = _keyed(metadata, _key_for(method, here) or self._entropy.identifier())
-        return self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
-
-    async def _once_recorded(
-        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
-    ) -> Any:
-        """Make a call for an actor, which records its message before the first effect."""
-        await before_effect(here)
-        return await self._admitted(plan, args, kwargs, here, deadline)
+        return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
 
     async def stream(
         self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call

@@ -20,17 +20,17 @@ from ...ports.usage import Usage, queues_of
 from ...ports.wire import Listener
 from ..resilience import Balancer, Limiter, Local
 from .admission import Admissions
-from .binding import ServiceBinding
+from .binding import Send, ServiceBinding
 from .client import ClientSpec
 from .contracts import Gatekeeper, Route
 from .declarations import ServiceDeclarations
-from .dispatch import Dispatcher
+from .dispatch import Dispatcher, Receiver
 from .observed import ObservedBinding, ObservedDispatcher
 from .plans import Plans
 from .policies import Policies
 from .replies import Replies, is_retained
 from .routing import Router
-from .spec import ServiceSpec
+from .spec import MethodSpec, ServiceSpec
 
 __all__ = ["PolicyMetrics", "ServiceBlock"]
 
@@ -79,10 +79,20 @@ class ServiceBlock(Block):
         self.metrics: PolicyMetrics = runtime.operations.observe(PolicyMetrics())
         self._bindings: list[ServiceBinding] = []
         self._plans: list[tuple[ClientSpec, Plans]] = []
+        self._senders: dict[ServiceSpec, Send] = {}
+        self._receivers: dict[str, Receiver] = {}
         self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
         runtime.control.answer("breakers", self._tripped)
+
+    def send_with(self, service: ServiceSpec, send: Send) -> None:
+        """Let another block deliver the calls to a service. Call it before the blocks are opened."""
+        self._senders[service] = send
+
+    def receive_with(self, method: MethodSpec, receiver: Receiver) -> None:
+        """Let another block answer a method. Call it before the blocks are prepared."""
+        self._receivers[method.target] = receiver
 
     def _tripped(self) -> list[tuple[str, str, str]]:
         clients = (self.runtime.bindings[ServiceBinding, each] for each in self._clients())
@@ -109,7 +119,7 @@ class ServiceBlock(Block):
 
     def _binding(self, client: ClientSpec) -> ServiceBinding:
         runtime, spec = self.runtime, client.service
-        operations = runtime.operations
+        operations, delegate = runtime.operations, self._senders.get(spec)
         plans = Plans(
             spec,
             lambda method: self._policies.of(spec, method, client.policy).value,
@@ -119,6 +129,7 @@ class ServiceBlock(Block):
             key=client.key,
             listener=operations.event,
             attempts=operations.attempts,
+            deduplicated=delegate is not None,
         )
         self._plans.append((client, plans))
         options: dict[str, Any] = {
@@ -126,6 +137,7 @@ class ServiceBlock(Block):
             "channels": runtime.channels,
             "errors": self.app.errors,
             "entropy": runtime.ports.entropy,
+            "delegate": delegate,
         }
         route = (
             runtime.bindings[Route, client] if client.provider else runtime.bindings.get((Route, spec.name))
@@ -156,6 +168,7 @@ class ServiceBlock(Block):
             operations=runtime.operations,
             admissions=self._admissions,
             control=runtime.control,
+            receivers=self._receivers,
         )
         for binding in self._bindings:
             if binding.spec.name in instances:

@@ -12,6 +12,7 @@ from ...kernel.rules import Rule, Who
 from ...ports.annotations import signature_of
 from ..resilience import AdaptiveLimitConfig, Balancer, Policy, QueueConfig
 from .client import ClientSpec, make_client
+from .contracts import Export, Provider
 from .instances import Instances
 from .registry import ErrorRegistry
 from .spec import Admission, ServiceSpec, admission_of, describe
@@ -113,8 +114,6 @@ class ServiceDeclarations(Declarations):
         return declare if cls is None else declare(cls)
 
     def _export(self, spec: ServiceSpec, versions: Sequence[str]) -> None:
-        from .contracts import Export
-
         if not any(("call", method.target) in self.rules for method in spec.methods.values()):
             raise InvalidConfiguration(
                 f"{spec.name} is exported, but no rule lets another app call it",
@@ -151,8 +150,6 @@ class ServiceDeclarations(Declarations):
             return cast("S", of_actor(self, policy=policy, routed=routed))
         if hasattr(cls, "__coterie_actor__"):
             raise InvalidConfiguration(f"the actor {cls.__name__} is not declared", hint="add @app.actor")
-        from .contracts import Provider
-
         provider = (
             Provider(app, version, _as_tuple(at), identity) if app or version or at or identity else None
         )

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
-import msgspec
+from msgspec.structs import astuple
 
 from ...errors import (
     CoterieError,
@@ -21,8 +20,9 @@ from ...errors import (
     most_similar,
 )
 from ...kernel import Control, Execution, Operations, PolicyEvent, PolicyEventKind
-from ...kernel.sessions.session import Sessions
-from ...kernel.telemetry import LATENCY_BUCKETS_S, Family
+from ...kernel.sessions.calls import answer, answer_stream
+from ...kernel.sessions.session import Session, Sessions
+from ...kernel.telemetry import Family
 from ...kernel.telemetry.logs import logged_as
 from ...ports.annotations import signature_of
 from ...ports.bindings import Bindings
@@ -40,14 +40,7 @@ from .spec import Admission, MethodSpec, ServiceSpec
 from .statistics import MethodStatistics, call_families
 from .tracing import ServerSpans
 
-if TYPE_CHECKING:
-    from ...kernel.sessions.session import Session
-
-__all__ = ["Dispatcher", "Hosted"]
-
-_astuple = msgspec.structs.astuple
-_set_current = CURRENT.set
-
+__all__ = ["Dispatcher", "Hosted", "Receiver"]
 
 _COME_BACK_S = 0.01
 """After this time a caller that was refused may try again: another node may have room at once."""
@@ -57,24 +50,33 @@ _TICK_S = 0.001
 """The resolution of uvloop's timers: a deadline may pass this much early."""
 
 
+class Receiver(NamedTuple):
+    """What answers a method in place of an instance of its service, and recognises repeated calls itself."""
+
+    receive: Callable[..., Awaitable[bytes]]
+    """Takes the arguments by position, and returns the encoded reply."""
+    forward: Callable[[MethodSpec, tuple[Any, ...], Call], Coroutine[Any, Any, Any]]
+    """Makes the calls of `Dispatcher.invoke`, which may belong on another node."""
+
+
 class Hosted:
     """A method of a service that this node hosts, prepared for its calls."""
 
     __slots__ = ("call", "encode", "keeps_replies", "limiters", "priority", "spec", "statistics")
 
     def __init__(
-        self, spec: MethodSpec, instance: object, limiters: tuple[Limiter, ...], priority: Priority
+        self,
+        spec: MethodSpec,
+        instance: object,
+        receiver: Receiver | None,
+        limiters: tuple[Limiter, ...],
+        priority: Priority,
     ) -> None:
-        function = getattr(instance, spec.name)
-        keyword_only = any(p.kind is p.KEYWORD_ONLY for p in signature_of(function).parameters.values())
-        names = [parameter.name for parameter in spec.parameters]
         self.spec: MethodSpec = spec
-        self.call: Callable[..., Any] = function
+        self.call: Callable[..., Any] = receiver.receive if receiver else _by_position(spec, instance)
         """Calls the method with its arguments by position."""
-        if keyword_only:
-            self.call = lambda *arguments: function(**dict(zip(names, arguments, strict=True)))
-        self.encode: Callable[[Any], bytes] = spec.result.encode
-        self.keeps_replies: bool = spec.keeps_replies
+        self.encode: Callable[[Any], bytes] = bytes if receiver else spec.result.encode
+        self.keeps_replies: bool = spec.keeps_replies and receiver is None
         self.limiters: tuple[Limiter, ...] = limiters
         """A call enters them in this order: that of the method, then that of its service."""
         self.priority: Priority = priority
@@ -94,6 +96,7 @@ class Dispatcher:
     `instances` has the instance of each hosted service by name; `bindings` is what the handles find
     in `current()` while a method runs. Latencies are measured with `clock`, or with the loop's time,
     which uvloop keeps in milliseconds. `control` answers the requests of the nodes themselves.
+    `receivers` answer the methods with these targets, in place of the instances.
     """
 
     def __init__(
@@ -109,6 +112,7 @@ class Dispatcher:
         operations: Operations | None = None,
         admissions: Admissions | None = None,
         control: Control | None = None,
+        receivers: Mapping[str, Receiver] | None = None,
     ) -> None:
         self._node = node
         self._bindings = bindings
@@ -121,11 +125,11 @@ class Dispatcher:
         self._control = control or Control()
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
+        self._receivers = receivers or {}
         self.limiters: dict[str, Limiter] = {}
         self._methods: dict[str, Hosted] = {}
         for spec in specs.values():
             self._host(spec, instances[spec.name], admissions or Admissions())
-        self._forwards: dict[MethodSpec, Callable[..., Any]] = {}
         self._unary: dict[str, Accepted] = {}
         self._streams: dict[str, Accepted] = {}
         self.cutoff: StreamCutoff = StreamCutoff()
@@ -136,7 +140,8 @@ class Dispatcher:
             admission = admissions.of_method(spec, method).value
             # The method's limiter is first: a call that waits for it takes no room from the other methods.
             limiters = (*self._limiter(method.target, admission), *of_service)
-            self._methods[method.target] = Hosted(method, instance, limiters, admission.priority)
+            receiver = self._receivers.get(method.target)
+            self._methods[method.target] = Hosted(method, instance, receiver, limiters, admission.priority)
 
     def _limiter(self, name: str, admission: Admission) -> tuple[Limiter, ...]:
         if admission.limit is None:
@@ -144,12 +149,6 @@ class Dispatcher:
         limiter = Limiter(admission.limit, admission.queue, name=f"{name} on {self._node}")
         self.limiters[name] = limiter
         return (limiter,)
-
-    def delegate(self, method: MethodSpec, receive: Callable[..., Any], forward: Callable[..., Any]) -> None:
-        """Let `receive` answer a method with its encoded reply. `invoke` passes its calls to `forward`."""
-        hosted = self._methods[method.target]
-        hosted.call, hosted.encode, hosted.keeps_replies = receive, bytes, False
-        self._forwards[method] = forward
 
     def handlers(self) -> Handlers:
         """Return the functions that a listener of the wire calls."""
@@ -180,7 +179,7 @@ class Dispatcher:
         Raises what the method and `finish` raise, and `Overloaded` or `DeadlineExceeded`, both not applied,
         if the limits do not admit the call.
         """
-        _set_current(here)
+        CURRENT.set(here)
         if hosted.limiters and limited:
             return await self._run_limited(hosted, arguments, here, finish)
         statistics, time = hosted.statistics, self._time
@@ -206,10 +205,9 @@ class Dispatcher:
                 statistics.failed(DeadlineExceeded.code)
                 failure = DeadlineExceeded.__name__
             raise
-        finally:  # As `statistics.ended` does, without a call.
+        finally:
             seconds = time() - began
-            statistics.seconds += seconds
-            statistics.counts[bisect_left(LATENCY_BUCKETS_S, seconds)] += 1
+            statistics.ended(seconds)
             if failure or seconds > self._slow_s:
                 self._spans.notable(hosted.spec, here, seconds, failure)
 
@@ -259,7 +257,7 @@ class Dispatcher:
             try:
                 while True:
                     # A generator runs in the context of the code that asks for the next item.
-                    token = _set_current(inner)
+                    token = CURRENT.set(inner)
                     try:
                         item = finish(await self.cutoff.next(items, hosted.spec, until))
                     except StopAsyncIteration:
@@ -269,7 +267,7 @@ class Dispatcher:
                         CURRENT.reset(token)
                     yield item
             finally:
-                token = _set_current(inner)  # Its cleanup acts for the same principal.
+                token = CURRENT.set(inner)  # Its cleanup acts for the same principal.
                 try:
                     await items.aclose()
                 finally:
@@ -302,9 +300,9 @@ class Dispatcher:
         """
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata, session=session)
-        run = partial(self.run, self._methods[method.target], _astuple(arguments), here, _unchanged)
-        if method in self._forwards:
-            run = partial(self._forwards[method], method, _astuple(arguments), here)
+        run = partial(self.run, self._methods[method.target], astuple(arguments), here, _unchanged)
+        if (receiver := self._receivers.get(method.target)) is not None:
+            run = partial(receiver.forward, method, astuple(arguments), here)
         work = self._spans.serve(run, method, here, "internal")
         return await within(work, until, partial(too_late, method, Outcome.UNKNOWN))
 
@@ -320,28 +318,22 @@ class Dispatcher:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata, session=session)
-        items = self.iterate(self._methods[method.target], _astuple(arguments), here, _unchanged, until=until)
+        items = self.iterate(self._methods[method.target], astuple(arguments), here, _unchanged, until=until)
         return self._spans.stream(items, method, here, "internal")
 
     # The wire calls the two below for every request, each in a context of its own, and enforces the deadline.
 
     def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
-        accepted = self._unary.get(request.target) or self._resolve(request.target, streaming=False)
-        if accepted is None:
-            return self._answer_control(request.target, request.body)
-        hosted, decode = accepted
-        try:
-            arguments = decode(request.body)
-        except (*UNREADABLE, NotFound) as error:
-            raise self._unreadable(hosted, request.target, error) from error
+        target = request.target
+        if target not in self._unary and self._resolve(target, streaming=False) is None:
+            return self._answer_control(target, request.body)
+        hosted, arguments = self.accept(target, request.body)
         sent = request.metadata
         here = Call(self._node, self._bindings, request.deadline, sent)
         if not self._inspects_all and (sent is None or not (sent.traceparent or sent.causal)):
             return self.run(hosted, arguments, here, hosted.encode)
         work = self._spans.serve(partial(self.run, hosted, arguments, here, hosted.encode), hosted.spec, here)
         if self._in_session(here):
-            from ...kernel.sessions.calls import answer
-
             return answer(here, work, self._failure)
         return work
 
@@ -350,10 +342,10 @@ class Dispatcher:
         return self._sessions or (here.metadata is not None and here.metadata.causal is not None)
 
     async def _answer_control(self, target: str, body: bytes) -> bytes:
-        answer = await self._control.reply(target, body)
-        if answer is None:
+        reply = await self._control.reply(target, body)
+        if reply is None:
             raise self._unknown(target, streaming=False)
-        return answer
+        return reply
 
     def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)
@@ -361,8 +353,6 @@ class Dispatcher:
         items = self.iterate(hosted, arguments, here, hosted.encode, until=None)
         items = self._spans.stream(items, hosted.spec, here)
         if self._in_session(here):
-            from ...kernel.sessions.calls import answer_stream
-
             return answer_stream(here, items, self._failure)
         return items
 
@@ -438,10 +428,10 @@ class Dispatcher:
                 reply = hosted.encode(await hosted.call(*arguments))
             return reply if replies.results is None else await replies.results.keep(reply)
 
-        kept = await replies.run(hosted.spec, key, arguments, work)
-        return hosted.spec.decode_result(
-            kept if replies.results is None else await replies.results.read(kept)
-        )
+        reply = await replies.run(hosted.spec, key, arguments, work)
+        if replies.results is not None:
+            reply = await replies.results.read(reply)
+        return hosted.spec.decode_result(reply)
 
     def _unknown(self, target: str, *, streaming: bool) -> Failure:
         target = target.partition("(")[0]
@@ -468,6 +458,15 @@ class Dispatcher:
     def collect(self) -> Iterable[Family]:
         """Return failures and calls under way by method, and limits by service."""
         return call_families(self.statistics, self.limiters)
+
+
+def _by_position(method: MethodSpec, instance: object) -> Callable[..., Any]:
+    """Return a method of `instance` as a function that takes all arguments by position."""
+    function: Callable[..., Any] = getattr(instance, method.name)
+    if all(each.kind is not each.KEYWORD_ONLY for each in signature_of(function).parameters.values()):
+        return function
+    names = [parameter.name for parameter in method.parameters]
+    return lambda *arguments: function(**dict(zip(names, arguments, strict=True)))
 
 
 def _refusal(error: CoterieError) -> Failure:

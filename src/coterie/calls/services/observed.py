@@ -25,15 +25,10 @@ class ObservedBinding(ServiceBinding):
         self._operations = operations
 
     async def call(
-        self,
-        method: MethodSpec,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        here: Call,
-        until: float | None = None,
+        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
     ) -> Any:
         with self._operations.begin("call", method.target, method) as operation:
-            operation.result = result = await super().call(method, args, kwargs, here, until)
+            operation.result = result = await super().call(method, args, kwargs, here)
         return result
 
     async def quorum(

@@ -44,12 +44,11 @@ class MethodPlan:
         "idempotent",
         "key_at",
         "late",
-        "managed",
         "method",
+        "plain",
         "priority",
         "retry",
         "router",
-        "simple",
         "tell",
         "tells_attempts",
         "throttle",
@@ -73,10 +72,8 @@ class MethodPlan:
         # If replies are kept, a second attempt would only wait for the reply of the first.
         may_hedge = method.idempotent and not method.keeps_replies
         self.hedging: HedgeDelay | None = HedgeDelay(policy.hedge) if policy.hedge and may_hedge else None
-        self.managed: bool = False
-        """Whether the call needs more than attempts over the wire: it runs here, or its policy has more."""
-        self.simple: bool = True
-        """Whether the throttle is all that a call needs besides its attempts."""
+        self.plain: bool = False
+        """Whether a call to another node is nothing but one request, as long as that succeeds."""
         self.tell: Callable[..., None] = _tell_nobody
         self.tells_attempts: bool = False
         self.key_at: tuple[int, str] | None = None
@@ -96,7 +93,8 @@ class Plans:
 
     Methods whose policies have a part in common share its state: one budget, one limit, one rate, and one
     breaker for each endpoint. `timeout_s` replaces the timeout of the policies. The listener gets events of
-    attempts only with `attempts`, since they make each call slower.
+    attempts only with `attempts`, since they make each call slower. `deduplicated` says that the
+    service recognises every repeated call, so that any may be retried and none is worth a hedge.
     """
 
     def __init__(
@@ -110,6 +108,7 @@ class Plans:
         key: str | None = None,
         listener: Listener | None = None,
         attempts: bool = False,
+        deduplicated: bool = False,
     ) -> None:
         if timeout_s is not None:
             Range(above=0, most=_MAX_S).number("timeout_s of a client", timeout_s)
@@ -121,6 +120,7 @@ class Plans:
         self._key = key
         self._listener = listener
         self._attempts = attempts and listener is not None
+        self._deduplicated = deduplicated
         self._shared: dict[Any, Any] = {}
 
     def build(self) -> dict[str, MethodPlan]:
@@ -144,8 +144,10 @@ class Plans:
         if policy.rate is not None or policy.limit is not None:
             plan.throttle = self._throttle(policy, plan)
             plan.priority = self._priority_of(method)
-        plan.simple = not (method.keeps_replies or plan.hedging is not None or self._attempts)
-        plan.managed = not plan.simple or plan.throttle is not None or policy.attempt_timeout_s is not None
+        if self._deduplicated:
+            plan.idempotent, plan.hedging = True, None
+        extras = (plan.throttle, plan.hedging, policy.attempt_timeout_s, method.keeps_replies)
+        plan.plain = not (any(extras) or self._deduplicated or self._attempts)
         if self._key is not None:
             names = [parameter.name for parameter in method.parameters]
             plan.key_at = (names.index(self._key), self._key) if self._key in names else None

@@ -15,6 +15,7 @@ import msgspec
 
 from ... import errors as _errors
 from ...errors import CoterieError, InvalidConfiguration, Outcome, RemoteError
+from ...kernel.telemetry.logs import redact
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, codec_for, encode_hook
 from ...ports.ranges import Range
@@ -97,8 +98,6 @@ class ErrorRegistry:
             code = error.code
             detail = b"" if error.retry_after_s is None else _encode(error.retry_after_s)
         else:
-            from ...kernel.telemetry.logs import redact  # `import coterie` does not load `logging`.
-
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             code, detail = RemoteError.code, _encode(name)
             message = _text(redact(str(error)))  # Callers and journals may not know this node's secrets.

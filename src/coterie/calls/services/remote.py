@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from ...errors import (
@@ -22,6 +23,7 @@ from ...errors import (
 )
 from ...kernel import Channels, PolicyEventKind
 from ...kernel.membership import Endpoint
+from ...kernel.sessions.session import Session
 from ...ports.codec import UNENCODABLE, fields_with_defaults
 from ...ports.context import Metadata
 from ...ports.entropy import Entropy
@@ -30,9 +32,6 @@ from ..resilience.hedging import HedgeDelay, race
 from .plans import MethodPlan
 from .registry import ErrorRegistry
 from .routing import Peer, Router
-
-if TYPE_CHECKING:
-    from ...kernel.sessions.session import Session
 
 __all__ = ["FAIR_S", "Directory", "Pending", "Remote", "is_answer", "with_defaults"]
 
@@ -60,61 +59,32 @@ class Directory(Protocol):
         ...
 
 
-class Pending:
+class Pending(msgspec.Struct, eq=False):
     """A call under way, with the state of its attempts."""
 
-    __slots__ = (
-        "attempt",
-        "body",
-        "deadline",
-        "key",
-        "metadata",
-        "plan",
-        "retry",
-        "session",
-        "target",
-        "tried",
-        "unknown",
-        "unreachable",
-        "until",
-        "values",
-        "wait_s",
-    )
-
-    def __init__(
-        self,
-        plan: MethodPlan,
-        call: tuple[str, bytes],
-        metadata: Metadata | None,
-        *,
-        deadline: float,
-        until: float,
-        key: str | None,
-        values: tuple[Any, ...] = (),
-        session: Session | None = None,
-    ) -> None:
-        self.session: Session | None = session
-        self.plan: MethodPlan = plan
-        self.target: str = call[0]
-        self.body: bytes = call[1]
-        self.unreachable: str = ""
-        """Why the last attempt reached no node."""
-        self.values: tuple[Any, ...] = values
-        """The arguments, as long as the call may be made again without fields that have their default."""
-        self.metadata: Metadata | None = metadata
-        self.deadline: float = deadline
-        self.until: float = until
-        """How long the call waits for an endpoint, as a time of the loop's clock."""
-        self.key: str | None = key
-        self.attempt: int = 1
-        """The number of this attempt for the policy, which does not count those that reached no node."""
-        self.retry: int = 0
-        """How many attempts were made before this one, of any kind: the other node is told."""
-        self.unknown: bool = False
-        """Whether an earlier attempt may have had an effect."""
-        self.tried: list[str] = []
-        self.wait_s: float = 0.005
-        """The last pause before another search for an endpoint."""
+    plan: MethodPlan
+    target: str
+    body: bytes
+    metadata: Metadata | None
+    deadline: float
+    until: float
+    """How long the call waits for an endpoint, as a time of the loop's clock."""
+    key: str | None = None
+    """For the balancer."""
+    values: tuple[Any, ...] = ()
+    """The arguments, as long as the call may be made again without fields that have their default."""
+    session: Session | None = None
+    unreachable: str = ""
+    """Why the last attempt reached no node."""
+    attempt: int = 1
+    """The number of this attempt for the policy, which does not count those that reached no node."""
+    retry: int = 0
+    """How many attempts were made before this one, of any kind: the other node is told."""
+    unknown: bool = False
+    """Whether an earlier attempt may have had an effect."""
+    tried: list[str] = []
+    wait_s: float = 0.005
+    """The last pause before another search for an endpoint."""
 
     def count_attempt(self) -> None:
         """Note that an attempt was made and another one follows."""
@@ -247,15 +217,6 @@ class Remote:
             plan.router.unused(other, now, 0.0)
             return None
         return other
-
-    def failed(
-        self, call: Pending, peer: Peer, error: BaseException, began: float, timeout_s: float
-    ) -> float:
-        """Count the first attempt of a call, which failed; return and raise as `after` does."""
-        self.note_failure(call.plan, peer, error, began, timeout_s)
-        if not isinstance(error, Exception):
-            raise error
-        return self.after(call, peer, error)
 
     def note_failure(
         self, plan: MethodPlan, peer: Peer, error: BaseException, began: float, timeout_s: float

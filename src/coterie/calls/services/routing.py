@@ -160,6 +160,10 @@ class Router:
 
     def succeeded(self, peer: Peer, now: float, took_s: float) -> None:
         """Count a call that was answered at `now` after `took_s`."""
+        if now < peer.quiet_until and took_s <= peer.peak_s:
+            peer.fine += 1
+            peer.seconds += took_s
+            return
         peer.count(took_s, failed=False)
         self._loads.measured(peer.load, now, took_s, failed=False)
         quiet = True

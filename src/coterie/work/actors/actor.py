@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar, TypeVarTuple
+from typing import Any, ClassVar, Generic, Self, TypeVar, TypeVarTuple
 
 from ...errors import InvalidArgument
+from ...state.strong.transactions import Publishable
 from .turns import effects_of
-
-if TYPE_CHECKING:
-    from ...state.strong.transactions import Publishable
 
 __all__ = ["Actor", "reentrant"]
 
@@ -61,11 +59,11 @@ class Actor(Generic[S]):
         A reminder survives passivation and crashes, and is retried until it succeeds. Setting it again
         replaces it. To keep several reminders for one method, give each a `name`.
         """
-        effects_of(self).remind(method, name, args, after_s, every_s)
+        effects_of(self).remind(_name_of(self, method), name, args, after_s, every_s)
 
     def cancel_reminder(self, method: Callable[..., Awaitable[object]], *, name: str = "") -> None:
         """Cancel a reminder, if it is set."""
-        effects_of(self).cancel_reminder(method, name)
+        effects_of(self).cancel_reminder(_name_of(self, method), name)
 
     def start_timer(
         self,
@@ -75,11 +73,11 @@ class Actor(Generic[S]):
         every_s: float | None = None,
     ) -> None:
         """Like `remind`, but in memory: a timer costs no write, is not retried, and ends at passivation."""
-        effects_of(self).start_timer(method, args, after_s, every_s)
+        effects_of(self).start_timer(_name_of(self, method), args, after_s, every_s)
 
     def cancel_timer(self, method: Callable[..., Awaitable[object]]) -> None:
         """Cancel the timer of a method, if there is one."""
-        effects_of(self).cancel_timer(method)
+        effects_of(self).cancel_timer(_name_of(self, method))
 
     def emit(self, topic: Publishable[E], event: E) -> None:
         """Publish `event` in the commit that saves this message: exactly if the message takes effect."""
@@ -88,6 +86,16 @@ class Actor(Generic[S]):
     def delete_state(self) -> None:
         """Reset `state` to that of a new actor, and delete its entry. Reminders stay until cancelled."""
         self.state = effects_of(self).delete_state()
+
+
+def _name_of(actor: Actor[Any], method: Callable[..., object]) -> str:
+    """Return the name of the method of a reminder or a timer."""
+    if getattr(method, "__self__", None) is not actor:
+        raise InvalidArgument(
+            f"a reminder or a timer needs a method of its own actor, not {method!r}",
+            hint="pass `self.method` without calling it, and then its arguments",
+        )
+    return method.__name__
 
 
 def reentrant(method: F) -> F:

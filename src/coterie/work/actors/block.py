@@ -1,15 +1,15 @@
-"""How a node runs actors. Only an app that declares some loads this."""
+"""How a node runs actors."""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
 import itertools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from ...calls.services import MethodSpec, ServiceBinding, ServiceBlock
+from ...calls.services import MethodSpec, Receiver, ServiceBinding, ServiceBlock
 from ...calls.services.spec import names_in
 from ...errors import NotFound, Unsupported
 from ...kernel import Block, Channels, Declarations, NodeConfig, Requirement, Runtime, follow
@@ -25,9 +25,10 @@ from ...state.strong.catalog import Catalog
 from .client import ActorRemote
 from .detector import DeadlockDetector
 from .facts import ActiveActor, NodeActors
-from .host import Host, Partition
+from .host import Host
 from .placement import Placement
 from .records import PARTITIONS, group_keys
+from .resources import Resources
 from .spec import KEY, ActorSpec
 
 __all__ = ["ActorBlock"]
@@ -48,7 +49,7 @@ class ActorBlock(Block):
         self.channels: Channels = Channels(runtime.ports.wire)
         """Apart from those of services, because they are cut when a node loses its lease."""
         self.detector: DeadlockDetector = DeadlockDetector(runtime)
-        self.new_id: Callable[[], str] = map(runtime.id.__add__, map(str, itertools.count())).__next__
+        self._numbers = itertools.count()
         self.events: Counter = Counter(
             "coterie_actor_events_total",
             "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
@@ -57,6 +58,14 @@ class ActorBlock(Block):
         )
         self._groups: Groups | None = None
         self._background = Background(runtime.ports.entropy.random)
+        specs = runtime.app.declared(ActorSpec).values()
+        self._placements = {spec: Placement(runtime, spec) for spec in specs}
+        self._remotes = {
+            spec: ActorRemote(self.services, spec, placement, channels=self.channels, new_id=self.new_id)
+            for spec, placement in self._placements.items()
+        }
+        for spec, remote in self._remotes.items():
+            self.services.send_with(spec.service, remote.send)
         runtime.control.answer("actors", self.summary)
         runtime.control.serve("actor_edited", str, self._edited)
         runtime.control.serve("actor_can_read", tuple[str, str, bytes], self._can_read)
@@ -76,20 +85,40 @@ class ActorBlock(Block):
     async def open(self) -> None:
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
         membership.followers.append(self._cut_off)
-        for spec in runtime.app.declared(ActorSpec).values():
+        for spec, placement in self._placements.items():
             if spec.states.indexes:
                 raise Unsupported(
                     f"the state of {spec} cannot be indexed",
                     hint="let the actor write what you search for to another map, and index that",
                 )
-            placement = Placement(runtime, spec)
             watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
-            tuned = (each for each in self.services.app.tuned if each.service is spec.service)
-            for client in (spec.service, *tuned):
-                runtime.bindings[ServiceBinding, client].delegate(ActorRemote(self, spec, placement).send)
             if runtime.node:
-                self.hosts[spec.name] = Host(self, spec, placement)
+                self.hosts[spec.name] = self._host(spec, placement)
+
+    def _host(self, spec: ActorSpec, placement: Placement) -> Host:
+        """Return a host of an actor type, which answers the methods of its service."""
+        runtime = self.runtime
+        resources = Resources(
+            runtime,
+            spec,
+            store=runtime.bindings[Catalog].store,
+            placement=placement,
+            errors=self.services.app.errors,
+            events=self.events,
+            new_id=self.new_id,
+        )
+        host, forward = (
+            Host(resources, self.detector),
+            partial(_forward, self._remotes[spec], runtime.bindings[ServiceBinding, spec.service]),
+        )
+        for name, method in spec.service.methods.items():
+            self.services.receive_with(method, Receiver(host.receiver(spec.method(name)), forward))
+        return host
+
+    def new_id(self) -> str:
+        """Return an id for a message, which no other message in the cluster has."""
+        return f"{self.runtime.id}{next(self._numbers)}"
 
     def _cut_off(self, event: Event) -> None:
         """Fail the calls that wait for a frozen node, so that they are resent to the next owner."""
@@ -97,16 +126,10 @@ class ActorBlock(Block):
             self.channels.drop(event.member.address)
 
     async def prepare(self) -> None:
-        runtime, dispatcher, units = self.runtime, self.services.dispatcher, {}
-        assert dispatcher is not None  # noqa: S101 - the services are prepared first
+        runtime, units = self.runtime, {}
         for host in self.hosts.values():
-            spec, unit = host.spec, host.spec.keys.unit
-            units[unit] = Unit(unit, PARTITIONS, partial(Partition, host), _HANDOVER_S)
-            for name, method in spec.service.methods.items():
-                receive = host.receiver(spec.method(name))
-                dispatcher.delegate(
-                    method, receive, partial(_forward, runtime.bindings[ServiceBinding, spec.service])
-                )
+            unit = host.spec.keys.unit
+            units[unit] = Unit(unit, PARTITIONS, host.take, _HANDOVER_S)
         runtime.subscriptions += tuple(units)
         self._groups = Groups(runtime, group_keys(runtime.app.name), units, runtime.bindings[Catalog].store)
 
@@ -146,7 +169,7 @@ class ActorBlock(Block):
         await self.channels.close()
 
     def _tasks(self) -> list[asyncio.Task[None]]:
-        return [task for host in self.hosts.values() for task in host.tasks]
+        return [task for host in self.hosts.values() for task in host.resources.tasks]
 
     def summary(self) -> dict[str, NodeActors]:
         """Return what this node hosts, by actor type."""
@@ -170,13 +193,13 @@ class ActorBlock(Block):
             if name in {"", host.spec.name}:
                 hot, matching = (
                     set(host.hot),
-                    (each for each in host.active.values() if path in {"", each.path}),
+                    (each for each in host.active.values() if path in {"", each.actor.path}),
                 )
                 for is_hot, rate, _, each in heapq.nlargest(
-                    limit, ((a in hot, a.rate, a.path, a) for a in matching)
+                    limit, ((a in hot, a.rate, a.actor.path, a) for a in matching)
                 ):
-                    tenant, key = host.spec.split(each.path)
-                    where = self.runtime.name, each.partition.owner.partition
+                    tenant, key = host.spec.split(each.actor.path)
+                    where = self.runtime.name, each.actor.partition.owner.partition
                     found.append(
                         ActiveActor(host.spec.name, key, tenant, *where, round(rate, 1), each.pending, is_hot)
                     )
@@ -187,7 +210,7 @@ class ActorBlock(Block):
         name, target, body = call
         try:
             host = self.hosts[name]
-            method = host.method_of(target)
+            method = host.spec.method_at(target)
             spec = host.spec.service.methods[method.name] if KEY in names_in(target) else method.spec
             spec.decoder(target)(body)
         except (*UNREADABLE, KeyError, NotFound):
@@ -198,7 +221,7 @@ class ActorBlock(Block):
         """Forget what is known of a state or a reminder that an operator has changed in the Store."""
         for host in self.hosts.values():
             activation = host.active.get(stored.removeprefix(host.spec.keys.states))
-            if activation is not None and activation.stored == stored:
+            if activation is not None and activation.actor.key == stored:
                 activation.reload()
             for partition in host.partitions.values():
                 partition.reminders.failing.discard(stored)
@@ -236,10 +259,10 @@ class ActorBlock(Block):
 
 
 async def _forward(
-    binding: ServiceBinding, method: MethodSpec, arguments: tuple[Any, ...], here: Call
+    remote: ActorRemote, binding: ServiceBinding, method: MethodSpec, arguments: tuple[Any, ...], here: Call
 ) -> Any:
     """Send a call that came over HTTP to its actor."""
     here.key = None if here.metadata is None else here.metadata.idempotency_key
     CURRENT.set(here)
     assert here.deadline is not None  # noqa: S101 - the gateway sets one
-    return await binding.send(binding.plans[method.name], (), method.given(arguments), here, here.deadline)
+    return await remote.send(binding.plans[method.name], (), method.given(arguments), here, here.deadline)

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from ...calls.resilience.balance import Load
 from ...calls.resilience.stepping import within
+from ...calls.services import ServiceBlock
 from ...calls.services.binding import callee
 from ...calls.services.outcomes import too_late
 from ...calls.services.plans import MethodPlan
 from ...calls.services.remote import Pending, Remote
 from ...calls.services.routing import Peer
 from ...errors import CallCycle, CoterieError, Outcome, Unavailable
+from ...kernel import Channels
 from ...kernel.execution import before_effect
-from ...kernel.membership import MemberDirectory
+from ...kernel.membership import MembershipBlock
 from ...ports.background import backoff_s, wait_at_most
 from ...ports.context import CURRENT, Call, Metadata
 from ...ports.wire import Failure
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import KEY, ActorSpec
-
-if TYPE_CHECKING:
-    from .block import ActorBlock
 
 __all__ = ["ActorRemote"]
 
@@ -37,8 +35,8 @@ _LAST_ATTEMPT_S = 0.05
 """No resend starts with less time than this. It would only turn a known outcome into an unknown one."""
 
 
-class _Delivery(Pending):
-    """A message whose first attempt has failed."""
+class _Delivery(Pending, kw_only=True):
+    """A message on its way."""
 
     here: Call
     path: str
@@ -54,43 +52,43 @@ class ActorRemote(Remote):
     decides about all other errors.
     """
 
-    def __init__(self, block: ActorBlock, spec: ActorSpec, placement: Placement) -> None:
-        runtime = self._runtime = block.runtime
+    def __init__(
+        self,
+        services: ServiceBlock,
+        spec: ActorSpec,
+        placement: Placement,
+        *,
+        channels: Channels,
+        new_id: Callable[[], str],
+    ) -> None:
+        runtime = self._runtime = services.runtime
         super().__init__(
             spec.name,
-            directory=runtime.bindings[MemberDirectory],
-            channels=block.channels,
-            errors=block.services.app.errors,
+            directory=runtime.block(MembershipBlock).directory,
+            channels=channels,
+            errors=services.app.errors,
             entropy=runtime.ports.entropy,
         )
         self._spec = spec
         self._placement = placement
-        self._services = block.services
-        self._new_id = block.new_id
+        self._services = services
+        self._new_id = new_id
 
     async def send(
         self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
     ) -> Any:
         """Send a message, whose first argument is the key, and return its result."""
-        method, path = plan.method, self._spec.path(args[0] if args else kwargs[KEY])
-        sent, new_id, time = method.encode_call(args, kwargs), self._new_id, self._time
-        if here.metadata is None and here.key is None and here.execution is None:
-            metadata = Metadata(message=new_id())
-        else:
-            metadata = await self._metadata(plan, path, here)
+        path = self._spec.path(args[0] if args else kwargs[KEY])
+        sent = plan.method.encode_call(args, kwargs)
+        metadata = await self._metadata(plan, path, here)
         plan.budget.fresh += 1
-        address, now = self._placement.addresses[partition_of(path)], time()
-        try:
-            reply = await self._request(address, plan, sent, metadata, here, deadline - now)
-        except (CoterieError, Failure) as error:
-            until, values = min(deadline, now + RETRY_WINDOW_S) - _LAST_ATTEMPT_S, (*args, *kwargs.values())
-            call = _Delivery(plan, sent, metadata, deadline=deadline, until=until, key=None, values=values)
-            call.here, call.path = here, path
-            pause_s = self.after(call, _peer(address), error)
-        else:
-            return method.decode_result(reply)
-        await asyncio.sleep(pause_s)
-        return await self.run(call)
+        until, values = (
+            min(deadline, self._time() + RETRY_WINDOW_S) - _LAST_ATTEMPT_S,
+            (*args, *kwargs.values()),
+        )
+        return await self.run(
+            _Delivery(plan, *sent, metadata, deadline, until, values=values, here=here, path=path)
+        )
 
     async def _metadata(self, plan: MethodPlan, path: str, here: Call) -> Metadata:
         """Identify a message. Within an execution, it gets the same identity whenever the code runs again."""
@@ -104,32 +102,15 @@ class ActorRemote(Remote):
             key = execution.key(target)
         return replace(metadata, message=self._new_id(), idempotency_key=key, retry=0)
 
-    def _request(  # noqa: PLR0917 - keywords would make every message slower
-        self,
-        address: str,
-        plan: MethodPlan,
-        sent: tuple[str, bytes],
-        metadata: Metadata | None,
-        here: Call,
-        left_s: float,
-    ) -> Awaitable[bytes]:
-        if left_s <= 0:
-            raise too_late(plan.method, Outcome.NOT_APPLIED)
-        if not address:
-            raise Moved("no node owns its partition")
-        timeout_s = min(plan.attempt_timeout_s, left_s)
-        if address == self._runtime.address:
-            return self._request_here(plan, sent, callee(here, self._time() + timeout_s, metadata))
-        channel = self._channels.within(here.session, address) if here.session else self._channels[address]
-        return channel.request(sent[0], sent[1], timeout_s=timeout_s, metadata=metadata)
-
-    async def _request_here(self, plan: MethodPlan, sent: tuple[str, bytes], inner: Call) -> Any:
+    async def _request_here(self, call: Pending, inner: Call) -> Any:
         dispatcher = self._services.dispatcher
         assert dispatcher is not None  # noqa: S101 - this node has an address
         token = CURRENT.set(inner)
         try:
-            hosted, arguments = dispatcher.accept(*sent)
-            return await within(dispatcher.run(hosted, arguments, inner, bytes), inner.deadline, plan.late)
+            hosted, arguments = dispatcher.accept(call.target, call.body)
+            return await within(
+                dispatcher.run(hosted, arguments, inner, bytes), inner.deadline, call.plan.late
+            )
         except Exception as error:
             raise self._errors.to_failure(error) from error
         finally:
@@ -139,8 +120,14 @@ class ActorRemote(Remote):
 
     async def _attempt(self, call: Pending, peer: Peer, metadata: Metadata | None, timeout_s: float) -> Any:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
-        sent = call.target, call.body
-        return await self._request(peer.address, call.plan, sent, metadata, call.here, timeout_s)
+        if timeout_s <= 0:
+            raise too_late(call.plan.method, Outcome.NOT_APPLIED)
+        if not peer.address:
+            raise Moved("no node owns its partition")
+        if peer.address == self._runtime.address:
+            return await self._request_here(call, callee(call.here, self._time() + timeout_s, metadata))
+        channel = self._channels.within(call.here.session, peer.address)
+        return await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
 
     def after(self, call: Pending, peer: Peer, error: Exception) -> float:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`

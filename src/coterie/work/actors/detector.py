@@ -10,6 +10,7 @@ from ...errors import CoterieError
 from ...kernel import Runtime, ask
 from ...kernel.membership import MembershipBlock
 from .cycles import Wait, deadlocks
+from .mailbox import Mailbox
 from .turns import Turn
 
 __all__ = ["DeadlockDetector"]
@@ -23,26 +24,34 @@ class DeadlockDetector:
     """Collects the waits of all nodes when a message from another actor stays in a mailbox."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self.waiting: dict[Turn, None] = {}
+        self._waiting: dict[Turn, Mailbox] = {}
         """The messages from other actors that are in a mailbox, oldest first."""
         self._runtime = runtime
         self._needed = asyncio.Event()
         runtime.control.answer("actor_waits", self._waits)
 
-    def watch(self, turn: Turn) -> None:
-        """Note that `turn` enters a mailbox."""
-        self.waiting[turn] = None
+    async def wait(self, turn: Turn, mailbox: Mailbox) -> None:
+        """Like `mailbox.wait`, for a message from another actor. Raises `CallCycle` for a deadlock."""
+        if mailbox.holder is not None:
+            for _, error in deadlocks([Wait(turn.label, turn.callers, mailbox.holder.label)]):
+                turn.actor.resources.count("cycle")
+                raise error
+        self._waiting[turn] = mailbox
         self._needed.set()
+        try:
+            await mailbox.wait(turn)
+        finally:
+            del self._waiting[turn]
 
     async def run(self) -> NoReturn:
         """Refuse one message of each deadlock, until cancelled."""
         while True:
             await self._needed.wait()
-            oldest = next(iter(self.waiting), None)
+            oldest = next(iter(self._waiting), None)
             await asyncio.sleep(_PATIENCE_S)
-            if oldest in self.waiting:
+            if oldest in self._waiting:
                 await self._detect()
-            if not self.waiting:
+            if not self._waiting:
                 self._needed.clear()
 
     async def _detect(self) -> None:
@@ -50,10 +59,10 @@ class DeadlockDetector:
         others = (each.address for each in members if each.id != self._runtime.id)
         answers = await asyncio.gather(*map(self._ask, others))
         victims = dict(deadlocks([wait for waits in (self._waits(), *answers) for wait in waits]))
-        for turn in self.waiting:
+        for turn, mailbox in self._waiting.items():
             if turn.label in victims:
-                turn.activation.host.count("cycle")
-                turn.activation.refuse(turn, victims[turn.label])
+                turn.actor.resources.count("cycle")
+                mailbox.refuse(turn, victims[turn.label])
 
     async def _ask(self, address: str) -> list[Wait]:
         try:
@@ -64,6 +73,6 @@ class DeadlockDetector:
     def _waits(self) -> list[Wait]:
         return [
             Wait(turn.label, turn.callers, holder.label)
-            for turn in islice(self.waiting, _MAX_REPORTED)
-            if (holder := turn.activation.turn) is not None and holder is not turn
+            for turn, mailbox in islice(self._waiting.items(), _MAX_REPORTED)
+            if (holder := mailbox.holder) is not None and holder is not turn
         ]

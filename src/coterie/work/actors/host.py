@@ -4,34 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import logging
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Callable, Coroutine
+from typing import Any, NoReturn
 
-from ...calls.services import ErrorRegistry
-from ...errors import InvalidArgument, NotFound, Overloaded
-from ...kernel import Retention, Runtime
+from ...errors import InvalidArgument, Overloaded
 from ...kernel.partitions.groups import Ownership
-from ...ports import Clock, Store, StoreGuarantees
-from ...ports.codec import UNREADABLE
-from ...ports.context import CURRENT, Call
-from ...state.strong.catalog import Catalog
+from ...ports.context import CURRENT
 from .activation import Activation
-from .placement import Placement
-from .records import RETRY_WINDOW_S, Interrupted, Moved, derived_id, partition_of
+from .detector import DeadlockDetector
+from .records import Moved, derived_id, partition_of
 from .reminders import Reminders
+from .resources import Resources
 from .spec import ActorSpec, Method
+from .stored import OwnedPartition, StoredActor
 from .turns import Turn
-
-if TYPE_CHECKING:
-    from .block import ActorBlock
-    from .detector import DeadlockDetector
 
 __all__ = ["Host", "Partition"]
 
-_log = logging.getLogger("coterie.actors")
 _SWEEP_S = 2.0
 _POLL_S = 0.005
 _LONG_TURN_S = 10.0
@@ -41,30 +31,15 @@ _HOT_PER_S, _HOT_SHARE, _HOT_WAITING = 100, 0.25, 32
 
 
 class Partition:
-    """A partition that this node owns: the `Worker` that `Groups` runs."""
+    """A partition that this node owns: the `Worker` that `Groups` runs. It calls `on_closed` at its end."""
 
-    def __init__(self, host: Host, owner: Ownership) -> None:
-        self.owner: Ownership = owner
+    def __init__(self, owned: OwnedPartition, reminders: Reminders, on_closed: Callable[[], object]) -> None:
+        self.owned: OwnedPartition = owned
+        self.reminders: Reminders = reminders
         self.active: dict[str, Activation] = {}
         self.leaving: set[str] = set()
         """The actors whose last turn a handover waits for. They must not be activated here again."""
-        self.unfinished: set[str] = set()
-        """The actors that may have an unfinished message. Complete once `reminders.scanned` is true."""
-        self.reminders: Reminders = Reminders(host, self)
-        self._host = host
-        self._boottime = host.clock.boottime
-        self._valid_until = 0.0
-        self._closed = False
-        if (former := host.partitions.get(owner.partition)) is not None:
-            former.close()
-        host.partitions[owner.partition] = self
-
-    def is_owned(self) -> bool:
-        """Return whether no other node can own the partition now. Only then may memory answer a read."""
-        now = self._boottime()
-        if now >= self._valid_until:
-            self._valid_until = now + self.owner.lease.valid_for_s
-        return now < self._valid_until and not self._closed
+        self._on_closed = on_closed
 
     async def run(self) -> None:
         try:
@@ -75,23 +50,24 @@ class Partition:
 
     async def finish(self, within_s: float) -> None:
         """Let the running turns end. Other actors keep working meanwhile: those turns may call them."""
-        time, running = self._host.loop.time, [each.turn for each in self.active.values() if each.turn]
-        for turn in running:
-            turn.activation.reload()
+        time = asyncio.get_running_loop().time
+        running = [(each, each.mailbox.holder) for each in self.active.values() if each.mailbox.holder]
+        for activation, _ in running:
+            activation.reload()
         until = time() + _LONG_TURN_S
-        while time() < until and (running := [turn for turn in running if turn.activation.turn is turn]):
-            self.leaving = {turn.activation.path for turn in running}
+        while time() < until and (running := [(a, turn) for a, turn in running if a.mailbox.holder is turn]):
+            self.leaving = {activation.actor.path for activation, _ in running}
             await asyncio.sleep(_POLL_S)
-        busy, until = [each for each in self.active.values() if each.pending or each.saver], time() + within_s
+        busy, until = [each for each in self.active.values() if each.busy], time() + within_s
         self.close()
-        while time() < until and (busy := [each for each in busy if each.pending or each.saver]):  # noqa: ASYNC110
+        while time() < until and (busy := [each for each in busy if each.busy]):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
 
     def close(self) -> None:
         """Start no more turns. Those that are running can commit until the partition is released."""
-        if not self._closed:
-            self._closed = True
-            del self._host.partitions[self.owner.partition]
+        if not self.owned.closed:
+            self.owned.close()
+            self._on_closed()
             for activation in tuple(self.active.values()):
                 activation.passivate("moved")
 
@@ -99,35 +75,26 @@ class Partition:
 class Host:
     """Delivers messages to the actors of one type, and activates and passivates them."""
 
-    def __init__(self, block: ActorBlock, spec: ActorSpec, placement: Placement) -> None:
-        runtime = block.runtime
-        self.spec: ActorSpec = spec
-        self.runtime: Runtime = runtime
-        self.store: Store = runtime.bindings[Catalog].store
-        self.limits: StoreGuarantees = self.store.guarantees
-        self.clock: Clock = runtime.ports.clock
-        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
-        self.errors: ErrorRegistry = block.services.app.errors
-        self.detector: DeadlockDetector = block.detector
-        self.new_id: Callable[[], str] = block.new_id
-        self.encode_state: Callable[[Any], bytes] = spec.states.codec.encode
-        self.decoder: Callable[[str], Callable[[bytes], tuple[Any, ...]]] = functools.lru_cache(256)(
-            lambda target: self.method_of(target).spec.decoder(target)
-        )
-        """Returns what reads the arguments of a reminder."""
-        self.journal_s: float = max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
-        self.long_retention: Retention = Retention(self.store, self.journal_s)
-        """For steps, and for replies to messages with an idempotency key."""
-        self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)
+    def __init__(self, resources: Resources, detector: DeadlockDetector) -> None:
+        self.resources: Resources = resources
+        self.spec: ActorSpec = resources.spec
         self.partitions: dict[int, Partition] = {}
         self.active: OrderedDict[str, Activation] = OrderedDict()
-        self.tasks: dict[asyncio.Task[None], None] = {}
         self.rate: float = 0.0
         """Messages a second, between the last two sweeps."""
         self.hot: list[Activation] = []
-        self._placement = placement
-        self._events = block.events
-        self._observed = runtime.operations.observed("message")
+        self._detector = detector
+        self._node = resources.runtime.name
+        self._observed = resources.runtime.operations.observed("message")
+
+    def take(self, owner: Ownership) -> Partition:
+        """Begin to host a partition that this node has come to own."""
+        number, owned = owner.partition, OwnedPartition(owner, self.resources.clock)
+        if (former := self.partitions.get(number)) is not None:
+            former.close()
+        reminders = Reminders(self.resources, owned, self.activation_for_message)
+        self.partitions[number] = Partition(owned, reminders, lambda: self.partitions.pop(number))
+        return self.partitions[number]
 
     def receiver(self, method: Method) -> Callable[..., Coroutine[Any, Any, bytes]]:
         """Return what answers calls of a method with encoded replies, or with `Moved` on the wrong node."""
@@ -139,45 +106,56 @@ class Host:
             if sent is None or sent.message is None:
                 raise InvalidArgument(f"{spec.name} is an actor, and was called as a service")
             path = spec.path(key) if spec.per_tenant else key
-            activation = self.active.get(path) or self.activate(path)
-            activation.messages += 1
+            activation = self.activation_for_message(path)
             turn = Turn(
-                activation, method, arguments, sent.message, sent.callers, not sent.retry, method.deduplicated
+                activation.actor,
+                method,
+                arguments,
+                sent.message,
+                sent.callers,
+                not sent.retry,
+                method.deduplicated,
             )
             if sent.idempotency_key is not None:
                 who = sent.principal and sent.principal.identity
                 turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
                 turn.first, turn.digest = False, method.spec.digest(arguments)
-            return self.observe(turn, here) if self._observed else activation.run(turn, here)
+            return activation.run_observed(turn, here) if self._observed else activation.run(turn, here)
 
         return receive
 
-    async def observe(self, turn: Turn, here: Call) -> bytes:
-        """Run a turn as an operation."""
-        with self.runtime.operations.begin("message", turn.method.spec.target, turn):
-            return await turn.activation.run(turn, here)
+    def activation_for_message(self, path: str) -> Activation:
+        """Count a message to an actor, and return its activation. Raises `Moved` on the wrong node."""
+        activation = self.active.get(path) or self._activate(path)
+        activation.messages += 1
+        return activation
 
-    def activate(self, path: str) -> Activation:
+    def _activate(self, path: str) -> Activation:
         """Return a new activation. Its first turn loads the state."""
         partition = self.partitions.get(partition_of(path))
-        if partition is None or not partition.is_owned() or path in partition.leaving:
-            raise Moved(f"{self.runtime.name} does not own the partition of {self.spec.name}[{path}]")
+        if partition is None or not partition.owned.is_owned() or path in partition.leaving:
+            raise Moved(f"{self._node} does not own the partition of {self.spec.name}[{path}]")
         if len(self.active) >= self.spec.max_active:
             self._evict()
-        activation = self.active[path] = partition.active[path] = Activation(self, partition, path)
+        actor = StoredActor(self.resources, partition.owned, path)
+        activation = Activation(actor, self._detector, functools.partial(self._remove, partition))
+        self.active[path] = partition.active[path] = activation
         return activation
+
+    def _remove(self, partition: Partition, activation: Activation) -> None:
+        del self.active[activation.actor.path], partition.active[activation.actor.path]
 
     def _evict(self) -> None:
         """Passivate the oldest activation that has nothing to do."""
         for _ in range(min(len(self.active), _EVICTION_TRIES)):
             oldest = next(iter(self.active.values()))
-            if not oldest.pending and oldest.saver is None:
+            if not oldest.busy:
                 oldest.passivate("evicted")
                 return
-            self.active.move_to_end(oldest.path)
-        self.count("overloaded")
+            self.active.move_to_end(oldest.actor.path)
+        self.resources.count("overloaded")
         raise Overloaded(
-            f"{self.runtime.name} has {len(self.active)} busy actors of the type {self.spec.name}",
+            f"{self._node} has {len(self.active)} busy actors of the type {self.spec.name}",
             hint="add nodes, or raise @app.actor(max_active=...)",
             retry_after_s=0.05,
         )
@@ -185,9 +163,9 @@ class Host:
     async def keep_sweeping(self) -> NoReturn:
         """Measure the load of each activation, and passivate the idle ones."""
         while True:
-            began = self.loop.time()
+            began = self.resources.loop.time()
             await asyncio.sleep(min(_SWEEP_S, max(0.01, self.spec.idle_s / 2)))
-            self.sweep(self.loop.time() - began)
+            self.sweep(self.resources.loop.time() - began)
 
     def sweep(self, elapsed_s: float) -> None:
         """Account for the last `elapsed_s` seconds."""
@@ -197,50 +175,14 @@ class Host:
             each.idle_s = 0.0 if each.rate else each.idle_s + elapsed_s
             if each.rate or each.pending:
                 busy.append(each)
-            elif each.idle_s >= self.spec.idle_s and each.saver is None:
+            elif each.idle_s >= self.spec.idle_s and not each.busy:
                 idle.append(each)
         for each in idle:
             each.passivate("idle")
         for each in busy:
-            self.active.move_to_end(each.path)
+            self.active.move_to_end(each.actor.path)
         self.rate = sum(each.rate for each in busy)
         threshold = max(_HOT_PER_S, _HOT_SHARE * self.rate)
-        self.hot = [each for each in busy if each.rate >= threshold or len(each.mailbox) >= _HOT_WAITING]
-
-    def method_of(self, target: str) -> Method:
-        """Return the method that a target such as `Cart.add(sku)` names."""
-        return self.spec.method(target.partition("(")[0].partition(".")[2])
-
-    async def read_call(self, path: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
-        """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
-        try:
-            return self.method_of(target), self.decoder(target)(body)
-        except (*UNREADABLE, NotFound) as error:
-            if await self._placement.relocate(partition_of(path), target, body):
-                raise Moved(f"{target} needs a node of another version") from error
-            raise
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` in a task that ends with the node."""
-        task = self.loop.create_task(work)
-        self.tasks[task] = None
-        task.add_done_callback(self.tasks.pop)
-
-    def count(self, event: str) -> None:
-        """Count an event for the metrics."""
-        self._events.add((self.spec.name, event))
-
-    def forget_leases(self) -> None:
-        """Use new leases for the next records, since the Store may have lost the present ones."""
-        for each in (self.long_retention, self.short_retention):
-            each.forget()
-
-    @contextmanager
-    def logging_failure(self, what: str) -> Iterator[None]:
-        """Log an error of work that has no caller."""
-        try:
-            yield
-        except (Interrupted, Moved):
-            pass
-        except Exception:  # noqa: BLE001 - the program's own
-            _log.exception("%s failed", what)
+        self.hot = [
+            each for each in busy if each.rate >= threshold or len(each.mailbox.waiting) >= _HOT_WAITING
+        ]

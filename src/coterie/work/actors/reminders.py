@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from contextlib import suppress
-from itertools import islice
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from msgspec.structs import replace
 
@@ -20,19 +20,18 @@ from ...kernel.partitions.groups import Replaced
 from ...kernel.reading import pages
 from ...ports.background import backoff_s, wait_at_most
 from ...ports.store import Check, Commit, Entry, Put
+from .activation import Activation
 from .actor import Actor
+from .agenda import MAX_EXPECTED
+from .effects import Effects
 from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, read_reminder
-from .turns import Effects, Turn
-
-if TYPE_CHECKING:
-    from .activation import Activation
-    from .host import Host, Partition
+from .resources import Resources
+from .stored import OwnedPartition, StoredActor
+from .turns import Turn
 
 __all__ = ["Reminders"]
 
 _log = logging.getLogger("coterie.actors")
-MAX_EXPECTED = 8192
-"""How many reminders of a partition are kept in memory. A scan finds the later ones when their time comes."""
 _MAX_RUNNING = 16
 _POLL_S = 30.0
 """The longest sleep, since the wall clock may jump."""
@@ -41,62 +40,45 @@ _MAX_PAUSE_S = 300.0
 
 
 class Reminders:
-    """The reminders of a partition that this node owns."""
+    """The reminders of a partition that this node owns. `activation_of` activates an actor if necessary."""
 
-    def __init__(self, host: Host, partition: Partition) -> None:
+    def __init__(
+        self, resources: Resources, partition: OwnedPartition, activation_of: Callable[[str], Activation]
+    ) -> None:
         self.failing: set[str] = set()
-        self.scanned: bool = False
-        self._host = host
+        self._resources = resources
         self._partition = partition
-        self._expected: dict[str, float] = {}
-        self._horizon = -math.inf
-        """All reminders that are due before this time are in `_expected`."""
-        self._wake_at = math.inf
+        self._agenda = partition.agenda
+        self._activation_of = activation_of
         self._running: set[str] = set()
-        self._changed = asyncio.Event()
-
-    def expect(self, key: str, due: float) -> None:
-        """Look at the entry `key` no later than `due`."""
-        if due >= self._expected.get(key, self._horizon):
-            return
-        self._expected[key] = due
-        if len(self._expected) > MAX_EXPECTED:
-            ordered = sorted(self._expected.items(), key=lambda item: item[1])
-            self._expected = dict(ordered[: MAX_EXPECTED // 2])
-            self._horizon = min(self._horizon, ordered[MAX_EXPECTED // 2][1])
-        if due < self._wake_at:
-            self._changed.set()
 
     async def run(self) -> NoReturn:
         """Run reminders when they are due, until cancelled."""
         await self._scan()
         while True:
-            self._changed.clear()
-            now = self._host.clock.time()
-            ready = (key for key, due in self._expected.items() if due <= now and key not in self._running)
-            for key in list(islice(ready, _MAX_RUNNING - len(self._running))):
-                del self._expected[key]
+            self._agenda.changed.clear()
+            now = self._resources.clock.time()
+            for key in self._agenda.take_due(now, limit=_MAX_RUNNING - len(self._running), but=self._running):
                 self._running.add(key)
-                self._host.spawn(self._attempt(key))
-            if self._horizon <= now and len(self._running) < _MAX_RUNNING:
+                self._resources.spawn(self._attempt(key))
+            if self._agenda.horizon <= now and len(self._running) < _MAX_RUNNING:
                 await asyncio.sleep(_OUTAGE_S)
                 await self._scan()
                 continue
-            later = (due for due in (*self._expected.values(), self._horizon) if due > now)
-            self._wake_at = min(later, default=math.inf)
-            await wait_at_most(self._changed, min(_POLL_S, self._wake_at - now + 0.001))
+            sleep_s = self._agenda.next_after(now) - now + 0.001
+            await wait_at_most(self._agenda.changed, min(_POLL_S, sleep_s))
 
     async def _scan(self) -> None:
-        self._horizon = math.inf
-        prefix = self._host.spec.keys.reminders_in(self._partition.owner.partition)
-        async for page in pages(self._host.store, prefix):
+        self._agenda.expect_all()
+        prefix = self._resources.spec.keys.reminders_in(self._partition.owner.partition)
+        async for page in pages(self._resources.store, prefix):
             for entry in page:
-                with self._host.logging_failure(f"reading {entry.key}"):
+                with self._resources.logging_failure(f"reading {entry.key}"):
                     reminder = self._read(entry)
-                    self.expect(entry.key, reminder.next_attempt)
+                    self._agenda.expect(entry.key, reminder.next_attempt)
                     if _is_intent(entry):
                         self._partition.unfinished.add(reminder.path)
-        self.scanned = True
+        self._partition.note_scanned()
 
     def _read(self, entry: Entry) -> Reminder:
         reminder = read_reminder(entry.value)
@@ -105,78 +87,59 @@ class Reminders:
         return reminder
 
     async def _attempt(self, key: str) -> None:
-        host, again_s = self._host, _OUTAGE_S
+        resources, again_s = self._resources, _OUTAGE_S
         try:
-            with host.logging_failure(f"reading {key}"), suppress(Conflict, Replaced, Unavailable):
+            with resources.logging_failure(f"reading {key}"), suppress(Conflict, Replaced, Unavailable):
                 await self._partition.owner.settle()
-                entry = await host.store.get(key)
+                entry = await resources.store.get(key)
                 self.failing.discard(key)
                 if entry is not None:
                     await self._run_if_due(entry, self._read(entry))
                 again_s = math.inf
         finally:
             if again_s < math.inf:  # Pause, even if the failed attempt has asked for another at once.
-                self._expected.pop(key, None)
-                self.expect(key, host.clock.time() + again_s)
+                self._agenda.put_off(key, resources.clock.time() + again_s)
             self._running.discard(key)
-            self._changed.set()
+            self._agenda.changed.set()
 
     async def _run_if_due(self, entry: Entry, reminder: Reminder) -> None:
-        host = self._host
-        if reminder.next_attempt > host.clock.time():
-            self.expect(entry.key, reminder.next_attempt)
+        resources = self._resources
+        if reminder.next_attempt > resources.clock.time():
+            self._agenda.expect(entry.key, reminder.next_attempt)
             return
         try:
-            activation = host.active.get(reminder.path) or host.activate(reminder.path)
-            activation.messages += 1
-            await activation.run_own(await self.turn_for(activation, entry), reminder.seen)
+            activation = self._activation_of(reminder.path)
+            await activation.run_own(await self._turn_for(activation.actor, entry), reminder.seen)
         except (Interrupted, Moved):
             raise
         except Exception as error:  # noqa: BLE001 - the program's own
             await self._postpone(Check(entry.key, entry.version), reminder, error)
         else:
             self.failing.discard(entry.key)
-            host.count("reminded")
+            resources.count("reminded")
 
-    async def turn_for(self, activation: Activation, entry: Entry) -> Turn:
+    async def _turn_for(self, actor: StoredActor, entry: Entry) -> Turn:
         """Return the turn that runs the reminder in `entry`."""
-        host, reminder = self._host, read_reminder(entry.value)
+        resources, reminder = self._resources, read_reminder(entry.value)
         if _is_intent(entry):  # It is enough to wake the actor, which then finishes the message.
-            wake = replace(host.spec.method("on_activate"), call=Actor.on_activate)
-            return Turn(activation, wake, (), host.new_id())
-        body, effects = activation.unseal(reminder.body), self.effects_for(activation, entry)
-        method, arguments = await host.read_call(reminder.path, reminder.target, body)
-        return Turn(activation, method, arguments, reminder.turn_id, first=False, effects=effects)
-
-    def effects_for(self, activation: Activation, entry: Entry) -> Effects:
-        """Return the effects that delete or advance the reminder in `entry`."""
-        host, reminder = self._host, read_reminder(entry.value)
-        body, effects = activation.unseal(reminder.body), Effects(activation, reminder.turn_id)
-        effects.abandoned = reminder.abandoned
-        check = effects.check = Check(entry.key, entry.version)
-        if reminder.every_s is None:
-            effects.writes[check.key] = None
-        else:  # Skip the periods that were missed.
-            periods = 1 + (host.clock.time() - reminder.due) // reminder.every_s
-            due, sealed = reminder.due + max(1, periods) * reminder.every_s, activation.seal(body)
-            following = replace(
-                reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="", abandoned=False
-            )
-            effects.set_reminder(check.key, following)
-        return effects
+            wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
+            return Turn(actor, wake, (), resources.new_id())
+        body, effects = actor.unseal(reminder.body), Effects.of_reminder(actor, entry)
+        method, arguments = await resources.read_call(reminder.path, reminder.target, body)
+        return Turn(actor, method, arguments, reminder.turn_id, first=False, effects=effects)
 
     async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:
-        host, failures = self._host, reminder.failures + 1
+        resources, failures = self._resources, reminder.failures + 1
         pause_s = backoff_s(failures, first_s=0.25, longest_s=_MAX_PAUSE_S)
         name, kind = reminder.target.partition("(")[0], type(error).__name__
         _log.error(
             "the reminder %s of %r failed, and is retried in %g s: %s: %s",
             name, reminder.path, pause_s, kind, error, exc_info=error,
         )  # fmt: skip
-        host.count("reminder_failed")
-        failed = replace(reminder, failures=failures, retry_at=host.clock.time() + pause_s, error=kind)
+        resources.count("reminder_failed")
+        failed = replace(reminder, failures=failures, retry_at=resources.clock.time() + pause_s, error=kind)
         await self._partition.owner.commit(Commit((Put(check.key, encode(failed)),), (), (check,)))
-        self.expect(check.key, 0.0)
+        self._agenda.expect(check.key, 0.0)
 
 
 def _is_intent(entry: Entry) -> bool:

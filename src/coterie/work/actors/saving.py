@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
 
@@ -16,10 +16,8 @@ from ...errors import CoterieError, InvalidArgument, LeaseLost, TooLarge
 from ...kernel.partitions.groups import Replaced
 from ...ports.store import ABSENT, Check, Commit, Put, validate_key
 from .records import Interrupted
+from .stored import StoredActor
 from .turns import Turn
-
-if TYPE_CHECKING:
-    from .activation import Activation
 
 __all__ = ["Saver"]
 
@@ -43,38 +41,41 @@ class _Batch(msgspec.Struct):
 
 
 class Saver:
-    """The unsaved turns of an activation. It exists only while there are any."""
+    """The unsaved turns of an activation. It exists only while there are any.
 
-    __slots__ = ("_activation", "_batches")
+    At its end it calls `ended` with whether all turns were saved.
+    """
 
-    def __init__(self, activation: Activation) -> None:
-        self._activation = activation
+    __slots__ = ("_actor", "_batches", "_ended")
+
+    def __init__(self, actor: StoredActor, ended: Callable[[bool], None]) -> None:
+        self._actor = actor
+        self._ended = ended
         self._batches: deque[_Batch] = deque()
 
     def add(self, turn: Turn, state: bytes, writes: dict[str, bytes | None], reply: bytes | None) -> None:
         """Add a turn to the next commit; raise `TooLarge` if the Store would refuse it."""
-        activation, batches = self._activation, self._batches
-        limits = activation.host.limits
+        actor, batches = self._actor, self._batches
+        limits = actor.resources.limits
         keys, size = len(writes) + 2, len(reply or b"")
         largest = size
         for key, value in writes.items():
             largest = max(largest, len(value or b""))
-            if key != activation.stored:
+            if key != actor.key:
                 validate_key(key, limits.max_key_bytes)
                 size += len(value or b"")
         if largest > limits.max_value_bytes or keys + _OWN_KEYS > limits.max_commit_keys:
             raise TooLarge(
-                f"{activation.name}.{turn.method.name} would save {len(writes)} entries of up to "
+                f"{actor.name}.{turn.method.name} would save {len(writes)} entries of up to "
                 f"{largest:,} bytes; the limits are {limits.max_commit_keys - _OWN_KEYS - 2} entries and "
                 f"{limits.max_value_bytes:,} bytes",
                 hint="the state, each reminder and each event count; spread them over more actors",
             )
-        turn.changed = activation.stored in writes
+        turn.changed = actor.key in writes
         keys -= turn.changed
         last = batches[-1] if batches else None
         if last is None:
-            activation.saver = self
-            activation.host.spawn(self._run())
+            actor.resources.spawn(self._run())
         if (
             last is None
             or last.sent
@@ -90,16 +91,16 @@ class Saver:
 
     def saved(self) -> asyncio.Future[int]:
         """Wait until all turns so far are saved. The result is the version that their commit checked."""
-        waiter: asyncio.Future[int] = self._activation.host.loop.create_future()
+        waiter: asyncio.Future[int] = self._actor.resources.loop.create_future()
         self._batches[-1].waiters.append(waiter)
         return waiter
 
     async def _run(self) -> None:
-        activation, batches = self._activation, self._batches
+        actor, batches = self._actor, self._batches
         failure: Exception | None = None
         try:
             while batches:
-                checked = activation.version
+                checked = actor.version
                 await self._commit(batches[0])
                 for waiter in batches.popleft().waiters:
                     if not waiter.done():
@@ -107,16 +108,15 @@ class Saver:
         except (CoterieError, Replaced) as error:
             failure = error
             if isinstance(error, LeaseLost):
-                activation.host.forget_leases()
+                actor.resources.forget_leases()
         finally:
-            activation.saver = None
+            self._ended(not batches)
             if batches:
-                activation.passivate("failed")
                 self._fail(failure)
 
     def _fail(self, error: Exception | None) -> None:
         alone = len(self._batches) == len(self._batches[0].waiters) == 1
-        why = f"{self._activation.name} could not be saved: {str(error or '') or 'it has moved'}"
+        why = f"{self._actor.name} could not be saved: {str(error or '') or 'it has moved'}"
         final = error if alone and isinstance(error, InvalidArgument) else None
         for batch in self._batches:
             for waiter in batch.waiters:
@@ -125,14 +125,14 @@ class Saver:
 
     async def _commit(self, batch: _Batch) -> None:
         batch.sent = True
-        activation, host = self._activation, self._activation.host
+        actor, resources = self._actor, self._actor.resources
         puts = [Put(key, value) for key, value in batch.writes.items() if value is not None]
         deletes = [key for key, value in batch.writes.items() if value is None]
-        checks, effects = [Check(activation.stored, activation.version)], []
+        checks, effects = [Check(actor.key, actor.version)], []
         for turn, reply in batch.turns:
             if reply is not None:
-                key = host.spec.keys.replies + turn.id
-                retention = host.long_retention if turn.digest else host.short_retention
+                key = resources.spec.keys.replies + turn.id
+                retention = resources.long_retention if turn.digest else resources.short_retention
                 puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))
             if turn.effects is not None:
@@ -140,15 +140,14 @@ class Saver:
                 checks += filter(None, [turn.effects.check])
         commit = Commit(tuple(puts), tuple(deletes), tuple(checks))
         try:
-            with host.runtime.operations.begin("commit", host.spec.name, commit) as operation:
-                operation.result = revision = await activation.partition.owner.commit(commit)
+            with resources.runtime.operations.begin("commit", resources.spec.name, commit) as operation:
+                operation.result = revision = await actor.partition.owner.commit(commit)
         finally:  # A commit that failed may have been applied.
             for each in effects:
                 for key, due in each.due.items():
-                    activation.partition.reminders.expect(key, due)
-        if activation.stored in batch.writes:
-            activation.version = ABSENT if batch.writes[activation.stored] is None else revision
-            activation.saved = batch.state
+                    actor.partition.agenda.expect(key, due)
+        if actor.key in batch.writes:
+            actor.note_saved(ABSENT if batch.writes[actor.key] is None else revision, batch.state)
         for turn, _ in batch.turns:
             turn.wrote = revision if turn.changed else 0
         for each in effects:

@@ -5,37 +5,31 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Annotated, Any, TypedDict, TypeVar
+from typing import Annotated, Any, NamedTuple, TypedDict
 
 import msgspec
 
 from ...calls.resilience import Policy
 from ...calls.services import MethodSpec, ServiceDeclarations, ServiceSpec
-from ...calls.services.declarations import check_class, rule_of
+from ...calls.services.declarations import rule_of
 from ...calls.services.methods import method_of, typevars_of
 from ...calls.services.spec import describe_method
 from ...errors import InvalidArgument, InvalidConfiguration, NotFound
-from ...kernel import checked_function, checked_name
+from ...kernel import checked_name
 from ...kernel.rules import Who
 from ...kernel.tenancy import tenant_of, tenant_prefix
 from ...ports import Durability
 from ...ports.annotations import signature_of
-from ...ports.codec import EncryptionKeys, type_name
+from ...ports.codec import EncryptionKeys
 from ...ports.ranges import Count, Range, check_known, fields_of
 from ...state.strong import StrongMap
-from .actor import Actor
 from .records import ActorKeys, Moved
 
-if TYPE_CHECKING:
-    from .declarations import ActorDeclarations
-
-__all__ = ["ActorOptions", "ActorSpec", "Method"]
+__all__ = ["ActorClass", "ActorOptions", "ActorSpec", "Method"]
 
 KEY = "actor_key"
 """The first parameter of each method of the service."""
 _MAX_KEY_BYTES = 200
-_HOOKS = ("on_activate", "on_passivate")
-_RESERVED = {"key", "state", *(name for name in vars(Actor) if not name.startswith("_"))}
 
 
 class ActorOptions(TypedDict, total=False):
@@ -65,6 +59,17 @@ class ActorOptions(TypedDict, total=False):
     """Gives each tenant its own actors."""
 
 
+class ActorClass(NamedTuple):
+    """A subclass of `Actor[State]`, and what it adds to its base."""
+
+    cls: type[Any]
+    state_type: Any
+    methods: tuple[str, ...]
+    """The names of those that clients can call."""
+    hooks: frozenset[str]
+    """Which of `on_activate` and `on_passivate` it overrides."""
+
+
 class Method(msgspec.Struct, frozen=True, eq=False):
     """A method of an actor. `spec` describes it without the key."""
 
@@ -79,12 +84,19 @@ class Method(msgspec.Struct, frozen=True, eq=False):
 
 
 class ActorSpec:
-    """An actor type. Creating one declares its service and its map in `app`."""
+    """An actor type. Creating one declares its service in `app`, and its map with `declare_map`."""
 
-    def __init__(self, app: ActorDeclarations, cls: type[Actor[Any]], options: ActorOptions) -> None:
-        state_type = _state_type(cls)
+    def __init__(
+        self,
+        app: ServiceDeclarations,
+        actor: ActorClass,
+        options: ActorOptions,
+        *,
+        declare_map: Callable[..., StrongMap[Any]],
+    ) -> None:
         _check_options(options)
-        self.cls: type[Actor[Any]] = cls
+        cls = actor.cls
+        self.cls: type[Any] = cls
         self.name: str = checked_name("an actor", options.get("name", cls.__name__))
         self.keys: ActorKeys = ActorKeys(app.name, self.name)
         self.idle_s: float = options.get("idle_s", 60.0)
@@ -93,16 +105,15 @@ class ActorSpec:
         self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
         self.recovery_attempts: int = options.get("recovery_attempts", 20)
         self.per_tenant: bool = options.get("per_tenant", False)
-        self.hooks: set[str] = {name for name in _HOOKS if getattr(cls, name) is not getattr(Actor, name)}
+        self.hooks: frozenset[str] = actor.hooks
         self._methods: dict[str, Method] = {}
-        public = (name for name in dir(cls) if not name.startswith("_") and name not in _RESERVED)
-        stubs = {name: self._stub(self.method(name)) for name in public if method_of(cls, name)}
+        stubs = {name: self._stub(self.method(name)) for name in actor.methods}
         facade = type(self.name, (), {"__doc__": cls.__doc__, **stubs})
         app.service(policy=options.get("policy"), allow=options.get("allow"))(facade)
         self.service: ServiceSpec = app.services[self.name]
-        self.states: StrongMap[Any] = app.map(
+        self.states: StrongMap[Any] = declare_map(
             self.name,
-            state_type,
+            actor.state_type,
             durability=options.get("durability", Durability.NONE),
             encrypt=options.get("encrypt"),
             per_tenant=self.per_tenant,
@@ -134,6 +145,10 @@ class ActorSpec:
             )
             self._methods[name] = Method(name, spec, _positional(outer), reentrant, deduplicated, awaits)
         return self._methods[name]
+
+    def method_at(self, target: str) -> Method:
+        """Return the method that a target such as `Cart.add(sku)` names."""
+        return self.method(target.partition("(")[0].partition(".")[2])
 
     def _stub(self, method: Method) -> Any:
         """Return a method of the service: it has the signature of the actor's method, after the key."""
@@ -170,7 +185,7 @@ class ActorSpec:
 
         def keyed(call: Callable[..., Any]) -> Callable[..., Any]:
             def send(self: _Reference, /, *args: Any, **kwargs: Any) -> Any:
-                return call(client, self.key, *args, **kwargs) if args or kwargs else call(client, self.key)
+                return call(client, self.key, *args, **kwargs)
 
             return send
 
@@ -217,29 +232,3 @@ def _check_options(options: ActorOptions) -> None:
     for name, value in options.items():
         check_known(name, known, f"@app.actor has no option {name!r}")
         known[name].check(f"{name} of an actor", value)
-
-
-def _state_type(cls: Any) -> Any:
-    """Return the `State` of a subclass of `Actor[State]`; raise if the class cannot be an actor."""
-    if not (isinstance(cls, type) and issubclass(cls, Actor)):
-        raise InvalidConfiguration(f"an actor must be a subclass of Actor[State], not {cls!r}")
-    check_class(cls, "actor")
-    for name in sorted(_RESERVED):
-        if name in _HOOKS:
-            checked_function(f"{cls.__name__}.{name}", getattr(cls, name))
-        elif getattr(cls, name, None) is not getattr(Actor, name, None):
-            raise InvalidConfiguration(f"{cls.__name__}.{name} hides Actor.{name}", hint="rename it")
-    found: Any = next(iter(typevars_of(cls, "for_key").values()), None)
-    if found is None or isinstance(found, TypeVar):
-        raise InvalidConfiguration(
-            f"the actor {cls.__name__} does not name the type of its state",
-            hint=f"write `class {cls.__name__}(Actor[State])`, or Actor[None] if it has none",
-        )
-    try:
-        found()
-    except (TypeError, ValueError) as error:
-        raise InvalidConfiguration(
-            f"a new {cls.__name__} starts with the state {type_name(found)}(), which fails: {error}",
-            hint="use a class whose fields all have defaults",
-        ) from None
-    return found

@@ -1,46 +1,27 @@
-"""A turn is one run of an actor's method. It collects the effects that are saved with the state."""
+"""A turn is one run of an actor's method."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 import msgspec
 
-from ...calls.services.remote import with_defaults
 from ...errors import InvalidArgument
 from ...kernel import Execution, Journal, Step
-from ...ports.codec import UNREADABLE
-from ...ports.context import CURRENT, save_session
-from ...ports.store import Check
-from .records import Reminder, derived_id, encode
+from ...ports.context import CURRENT, Call
+from .effects import Effects
+from .intents import Intent
+from .records import Message, derived_id
+from .spec import Method
+from .stored import StoredActor
 
-if TYPE_CHECKING:
-    from ...state.strong.transactions import Publishable
-    from .activation import Activation
-    from .recovery import Intent
-    from .spec import Method
-
-__all__ = ["Effects", "Timer", "Turn", "effects_of"]
-
-_MIN_PERIOD_S = 0.01
-
-
-class Timer(NamedTuple):
-    """A future call that is kept in memory only."""
-
-    method: Method
-    arguments: tuple[Any, ...]
-    after_s: float
-    every_s: float | None
-    seen: str
+__all__ = ["Turn", "effects_of"]
 
 
 class Turn(msgspec.Struct, eq=False, gc=False):
     """One run of a method. It is the message's `Execution`, whose journal is opened at the first step."""
 
-    activation: Activation
+    actor: StoredActor
     method: Method
     arguments: tuple[Any, ...]
     id: str
@@ -57,7 +38,8 @@ class Turn(msgspec.Struct, eq=False, gc=False):
     effects: Effects | None = None
     execution: Execution | None = None
     calls: dict[str, int] | None = None
-    running: bool = False
+    instance: object = None
+    """The object whose method it runs, for as long as the method is running."""
     changed: bool = False
     """Whether it has changed the state."""
     read: int | None = None
@@ -68,12 +50,34 @@ class Turn(msgspec.Struct, eq=False, gc=False):
     @property
     def label(self) -> str:
         """Its name for people, a space, and its id."""
-        return f"{self.activation.name}.{self.method.name} {self.id}"
+        return f"{self.actor.name}.{self.method.name} {self.id}"
 
     @property
     def must_record(self) -> bool:
         """Whether `record` has anything to do."""
-        return self.running and self.intent is not None and not self.intent.recorded
+        return self.instance is not None and self.intent is not None and not self.intent.recorded
+
+    def prepare_intent(self, here: Call) -> None:
+        """Give a call or a reminder its intent. Call it first: the method may change its arguments."""
+        effects = self.effects
+        reminder = effects.check.key if effects and effects.check and not effects.abandoned else ""
+        if self.intent is None and (self.replies or reminder):
+            spec, now = self.method.spec, self.actor.resources.loop.time()
+            target, body = spec.encode_call((), spec.given(self.arguments))
+            timeout_s = (here.deadline or now) - now
+            message = Message(target, body, self.digest, here.principal, timeout_s, reminder)
+            self.intent = Intent(self.actor, message)
+
+    def finish_intent(self) -> None:
+        """If the Store may have its intent, let the commit of this turn delete it."""
+        if self.intent is not None and self.intent.sent:
+            self.intent.finish(self.open_effects())
+
+    def open_effects(self) -> Effects:
+        """Return its effects. Most turns have none, so they are made at the first use."""
+        if self.effects is None:
+            self.effects = Effects(self.actor, self.id)
+        return self.effects
 
     async def record(self) -> None:
         """Make sure that this turn will be finished. Call it before changing anything outside the actor."""
@@ -100,114 +104,25 @@ class Turn(msgspec.Struct, eq=False, gc=False):
 
     def _open(self) -> Execution:
         if self.execution is None:
-            activation, host = self.activation, self.activation.host
+            actor, resources = self.actor, self.actor.resources
             journal = Journal(
-                host.store,
-                f"{host.spec.keys.steps}{self.id}/",
-                owner=activation.partition.owner,
-                lease=host.long_retention.lease,
+                resources.store,
+                f"{resources.spec.keys.steps}{self.id}/",
+                owner=actor.partition.owner,
+                lease=resources.long_retention.lease,
                 new=self.first,
-                payloads=host.runtime.results,
+                payloads=resources.runtime.results,
             )
             self.execution = Execution(journal)
         return self.execution
 
 
-class Effects:
-    """What a turn does besides changing the state. `Actor` documents the methods."""
-
-    def __init__(self, activation: Activation, id_: str) -> None:
-        self.writes: dict[str, bytes | None] = {}
-        """By key in the Store. None deletes the entry."""
-        self.check: Check | None = None
-        """The reminder that the turn runs for."""
-        self.abandoned: bool = False
-        """See `Reminder.abandoned`."""
-        self.due: dict[str, float] = {}
-        self.timers: dict[str, Timer | None] = {}
-        self.on_commit: list[Callable[[], None]] = []
-        self.initial: bytes | None = None
-        """After `delete_state`: the state that needs no entry."""
-        self._activation = activation
-        self._spec = activation.host.spec
-        self._id = id_
-
-    def remind(
-        self, function: object, name: str, args: tuple[Any, ...], after_s: float, every_s: float | None
-    ) -> None:
-        _check_times(after_s, every_s)
-        activation, method = self._activation, self._method(function)
-        target, body = method.spec.encode_call(args, {})
-        target = with_defaults(target, args) if "#" in target else target  # Only objects have fields.
-        try:
-            activation.host.decoder(target)(body)
-        except UNREADABLE as error:
-            raise method.spec.bad_argument(target, str(error)) from error
-        key, due = self._key(method, name), activation.host.clock.time() + after_s
-        id_ = derived_id(self._id, key)
-        self.set_reminder(
-            key,
-            Reminder(id_, activation.path, target, activation.seal(body), due, every_s, seen=save_session()),
-        )
-
-    def set_reminder(self, key: str, reminder: Reminder) -> None:
-        self.writes[key], self.due[key] = encode(reminder), reminder.due
-
-    def cancel_reminder(self, function: object, name: str) -> None:
-        self.writes[self._key(self._method(function), name)] = None
-
-    def start_timer(
-        self, function: object, args: tuple[Any, ...], after_s: float, every_s: float | None
-    ) -> None:
-        _check_times(after_s, every_s)
-        method = self._method(function)
-        self.timers[method.name] = Timer(method, args, after_s, every_s, save_session())
-
-    def cancel_timer(self, function: object) -> None:
-        self.timers[self._method(function).name] = None
-
-    def emit(self, topic: Publishable[Any], event: object) -> None:
-        put, committed = topic.staged(event, 0.0, None, ())
-        self.writes[put.key] = put.value
-        self.on_commit.append(committed)
-
-    def delete_state(self) -> Any:
-        state = self._spec.states.type()
-        self.initial = self._spec.states.codec.encode(state)
-        return state
-
-    def _key(self, method: Method, name: str) -> str:
-        return self._spec.keys.reminder(self._activation.path, f"{method.name}:{name}".removesuffix(":"))
-
-    def _method(self, function: Any) -> Method:
-        if getattr(function, "__self__", None) is not self._activation.actor:
-            raise InvalidArgument(
-                f"a reminder or a timer needs a method of its own actor, not {function!r}",
-                hint="pass `self.method` without calling it, and then its arguments",
-            )
-        method = self._spec.method(function.__name__)
-        if method.reentrant:
-            raise InvalidArgument(
-                f"{method.spec.target} is @reentrant, so it cannot be a reminder or a timer"
-            )
-        return method
-
-
-def effects_of(actor: object) -> Effects:
-    """Return the effects of the turn that `actor` is running; raise `InvalidArgument` if there is none."""
+def effects_of(instance: object) -> Effects:
+    """Return the effects of the turn that `instance` is running; raise `InvalidArgument` if there is none."""
     turn = getattr(CURRENT.get(None), "execution", None)
-    if not isinstance(turn, Turn) or not turn.running or turn.activation.actor is not actor:
+    if not isinstance(turn, Turn) or turn.instance is not instance:
         raise InvalidArgument(
-            f"{type(actor).__name__} can do this only while it handles a message",
+            f"{type(instance).__name__} can do this only while it handles a message",
             hint="not in a @reentrant method, in on_passivate, or in a task that outlives the method",
         )
-    if turn.effects is None:
-        turn.effects = Effects(turn.activation, turn.id)
-    return turn.effects
-
-
-def _check_times(after_s: object, every_s: object) -> None:
-    if not isinstance(after_s, int | float) or not 0 <= after_s < math.inf:
-        raise InvalidArgument(f"after_s must be 0 or more seconds, not {after_s!r}")
-    if every_s is not None and not (isinstance(every_s, int | float) and _MIN_PERIOD_S <= every_s < math.inf):
-        raise InvalidArgument(f"every_s must be at least {_MIN_PERIOD_S} seconds, not {every_s!r}")
+    return turn.open_effects()

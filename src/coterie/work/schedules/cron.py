@@ -21,6 +21,7 @@ import math
 from datetime import datetime, timedelta, tzinfo
 from functools import lru_cache
 from typing import Annotated, Protocol
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
@@ -174,8 +175,6 @@ class Cron(msgspec.Struct, frozen=True):
 
 @lru_cache(maxsize=256)
 def _parse(expression: str, zone: str) -> _Parsed:
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # slow to import, and most programs have no `cron`
-
     try:
         tz = ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:

@@ -47,9 +47,9 @@ class ActorJudge(MemoryWatch, Observer):
             versions.append(ABSENT if change.value is None else change.version)
 
     def began(self, operation: Operation) -> None:
-        activation, method = operation.subject.activation, operation.subject.method
-        noted = self._notebook.begin(activation.host.runtime.name, method.name, activation.name)
-        self._running[operation] = noted, *self._newest.get(activation.stored, (0, noted))
+        actor, method = operation.subject.actor, operation.subject.method
+        noted = self._notebook.begin(actor.resources.runtime.name, method.name, actor.name)
+        self._running[operation] = noted, *self._newest.get(actor.key, (0, noted))
 
     def ended(self, operation: Operation) -> None:
         turn, (noted, oldest, earlier) = operation.subject, self._running.pop(operation)
@@ -57,7 +57,7 @@ class ActorJudge(MemoryWatch, Observer):
             return  # It was refused, or answered from its record.
         self.answers += 1
         self._notebook.ok(noted, f"version {turn.wrote or turn.read}")
-        key = turn.activation.stored
+        key = turn.actor.key
         versions, place = self._versions[key], self._places.get((key, turn.wrote))
         if turn.read not in versions[oldest:]:
             self._break(f"answered from an older state than {earlier.host} had answered from", earlier, noted)

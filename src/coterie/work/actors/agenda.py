@@ -1,0 +1,63 @@
+"""`Agenda`: when to look at the reminders of one partition. No I/O."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Container
+from itertools import islice
+
+__all__ = ["MAX_EXPECTED", "Agenda"]
+
+MAX_EXPECTED = 8192
+"""How many reminders of a partition are kept in memory. A scan finds the later ones when their time comes."""
+
+
+class Agenda:
+    """The earliest reminders of a partition, by their keys in the Store."""
+
+    def __init__(self) -> None:
+        self.horizon: float = -math.inf
+        """All reminders that are due before this time are known."""
+        self.changed: asyncio.Event = asyncio.Event()
+        """Is set when a reminder is due before the time that `next_after` has last returned."""
+        self._expected: dict[str, float] = {}
+        self._wake_at = math.inf
+
+    def __len__(self) -> int:
+        return len(self._expected)
+
+    def expect(self, key: str, due: float) -> None:
+        """Look at the entry `key` no later than `due`."""
+        if due >= self._expected.get(key, self.horizon):
+            return
+        self._expected[key] = due
+        if len(self._expected) > MAX_EXPECTED:
+            ordered = sorted(self._expected.items(), key=lambda item: item[1])
+            self._expected = dict(ordered[: MAX_EXPECTED // 2])
+            self.horizon = min(self.horizon, ordered[MAX_EXPECTED // 2][1])
+        if due < self._wake_at:
+            self.changed.set()
+
+    def put_off(self, key: str, due: float) -> None:
+        """Look at the entry `key` at `due`, and no sooner."""
+        self._expected.pop(key, None)
+        self.expect(key, due)
+
+    def expect_all(self) -> None:
+        """Note that a scan begins, which passes every reminder to `expect`."""
+        self.horizon = math.inf
+
+    def take_due(self, now: float, *, limit: int, but: Container[str]) -> list[str]:
+        """Remove and return the keys of up to `limit` reminders that are due."""
+        ready = (key for key, due in self._expected.items() if due <= now and key not in but)
+        keys = list(islice(ready, limit))
+        for key in keys:
+            del self._expected[key]
+        return keys
+
+    def next_after(self, now: float) -> float:
+        """Return when the next reminder is due, or the next scan."""
+        later = (due for due in (*self._expected.values(), self.horizon) if due > now)
+        self._wake_at = min(later, default=math.inf)
+        return self._wake_at

@@ -1,0 +1,99 @@
+"""Finishes a message that was interrupted after it had changed something outside its actor.
+
+Before its first such effect, a turn records its intent: the message itself. The commit that ends the turn
+deletes the record. An activation that finds one runs that message before any other, on the same state, and
+the journal skips the effects that it already had. The record is a reminder, so it also wakes the actor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from ...errors import Conflict, DeadlineExceeded, Fenced, LeaseLost, Overloaded, TooLarge, Unavailable
+from ...kernel.partitions.groups import Replaced
+from ...ports.context import save_session
+from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from .effects import Effects
+from .records import Interrupted, Message, Reminder, encode, read_reminder
+from .stored import StoredActor
+
+__all__ = ["Intent", "commit_intent"]
+
+_TRANSIENT = (asyncio.CancelledError, DeadlineExceeded, Fenced, LeaseLost, Overloaded, Unavailable)
+
+
+class Intent:
+    """The record of a turn that must be finished once it has had an outside effect."""
+
+    def __init__(self, actor: StoredActor, message: Message) -> None:
+        self.sent: bool = False
+        """Whether the Store may have the record."""
+        self.recorded: bool = False
+        """Whether it certainly has."""
+        self.finished: bool = False
+        """Whether the commit that ends the turn has deleted the record."""
+        self._actor = actor
+        self._message = message
+        self._recording = asyncio.Lock()
+
+    async def record(self, id_: str) -> None:
+        """Return when the Store has the record of the message `id_`, or raise `Interrupted`."""
+        async with self._recording:
+            if not self.sent:
+                actor, body = self._actor, self._actor.seal(encode(self._message))
+                now, target = actor.resources.clock.time(), self._message.target
+                await self._write(Reminder(id_, actor.path, target, body, now, seen=save_session()))
+            self._check_recorded()
+
+    async def count_attempt(self, entry: Entry) -> None:
+        """Write the record in `entry` again with one more failure, or raise `Interrupted`."""
+        found = read_reminder(entry.value)
+        counted = replace(found, failures=found.failures + 1, error=Interrupted.__name__)
+        await self._write(counted, Check(entry.key, entry.version))
+
+    async def _write(self, record: Reminder, *checks: Check) -> None:
+        actor, resources, value = self._actor, self._actor.resources, encode(record)
+        if len(value) > resources.limits.max_value_bytes:
+            raise TooLarge(
+                f"the arguments of {record.target} take {len(value):,} bytes, and a message with outside "
+                f"effects must fit in {resources.limits.max_value_bytes:,}",
+                hint="store the data elsewhere, and pass its key",
+            )
+        self.sent = True
+        actor.partition.unfinished.add(actor.path)
+        unanswered = Check(resources.spec.keys.replies + record.id, ABSENT)
+        checks += Check(actor.key, actor.version), unanswered
+        await commit_intent(actor, Commit((Put(actor.unfinished_key, value),), (), checks))
+        self.recorded = True
+
+    def _check_recorded(self) -> None:
+        if not self.recorded:  # The method has caught the error of the first attempt.
+            raise Interrupted(f"{self._actor.name} could not record its message")
+
+    def survives(self, error: BaseException) -> bool:
+        """Return whether the turn must run again after `error`, rather than end with it."""
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self.survives, error.exceptions))
+        transient = isinstance(error, _TRANSIENT) and not self._actor.resources.errors.find(error)
+        return self.sent and (transient or not self.recorded)
+
+    def finish(self, effects: Effects) -> None:
+        """Add the deletion of the record to the effects of its turn."""
+        self._check_recorded()
+        effects.writes[self._actor.unfinished_key] = None
+        effects.on_commit.append(self._forget)
+
+    def _forget(self) -> None:
+        self.finished = True
+        self._actor.partition.unfinished.discard(self._actor.path)
+
+
+async def commit_intent(actor: StoredActor, commit: Commit) -> None:
+    """Make a commit that writes or deletes the record of an intent; raise `Interrupted` if it fails."""
+    try:
+        await actor.partition.owner.commit(commit)
+    except (Conflict, Replaced, Unavailable) as error:
+        why = str(error) or "it has moved"
+        raise Interrupted(f"{actor.name} could not record its message: {why}") from error

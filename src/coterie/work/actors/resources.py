@@ -1,0 +1,93 @@
+"""`Resources`: what all actors of one type share on a node."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from ...calls.services import ErrorRegistry
+from ...errors import NotFound
+from ...kernel import Retention, Runtime
+from ...kernel.telemetry import Counter
+from ...ports import Clock, Store, StoreGuarantees
+from ...ports.codec import UNREADABLE
+from .placement import Placement
+from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
+from .spec import ActorSpec, Method
+
+__all__ = ["Resources"]
+
+_log = logging.getLogger("coterie.actors")
+
+
+class Resources:
+    """The ports, leases, tasks and counters of one actor type on a node. It knows no single actor."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        spec: ActorSpec,
+        *,
+        store: Store,
+        placement: Placement,
+        errors: ErrorRegistry,
+        events: Counter,
+        new_id: Callable[[], str],
+    ) -> None:
+        self.spec: ActorSpec = spec
+        self.runtime: Runtime = runtime
+        self.store: Store = store
+        self.limits: StoreGuarantees = self.store.guarantees
+        self.clock: Clock = runtime.ports.clock
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self.errors: ErrorRegistry = errors
+        self.new_id: Callable[[], str] = new_id
+        self.decoder: Callable[[str], Callable[[bytes], tuple[Any, ...]]] = functools.lru_cache(256)(
+            lambda target: spec.method_at(target).spec.decoder(target)
+        )
+        """Returns what reads the arguments of a reminder."""
+        self.journal_s: float = max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
+        self.long_retention: Retention = Retention(self.store, self.journal_s)
+        """For steps, and for replies to messages with an idempotency key."""
+        self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)
+        self.tasks: dict[asyncio.Task[None], None] = {}
+        self._placement = placement
+        self._events = events
+
+    async def read_call(self, path: str, target: str, body: bytes) -> tuple[Method, tuple[Any, ...]]:
+        """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
+        try:
+            return self.spec.method_at(target), self.decoder(target)(body)
+        except (*UNREADABLE, NotFound) as error:
+            if await self._placement.relocate(partition_of(path), target, body):
+                raise Moved(f"{target} needs a node of another version") from error
+            raise
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in a task that ends with the node."""
+        task = self.loop.create_task(work)
+        self.tasks[task] = None
+        task.add_done_callback(self.tasks.pop)
+
+    def count(self, event: str) -> None:
+        """Count an event for the metrics."""
+        self._events.add((self.spec.name, event))
+
+    def forget_leases(self) -> None:
+        """Use new leases for the next records, since the Store may have lost the present ones."""
+        for each in (self.long_retention, self.short_retention):
+            each.forget()
+
+    @contextmanager
+    def logging_failure(self, what: str) -> Iterator[None]:
+        """Log an error of work that has no caller."""
+        try:
+            yield
+        except (Interrupted, Moved):
+            pass
+        except Exception:  # noqa: BLE001 - the program's own
+            _log.exception("%s failed", what)

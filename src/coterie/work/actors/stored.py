@@ -1,0 +1,94 @@
+"""A partition and an actor as their owner knows them from the Store."""
+
+from __future__ import annotations
+
+from ...errors import Outcome, Unavailable
+from ...kernel.partitions.groups import Ownership, Replaced
+from ...ports import Clock
+from ...ports.store import ABSENT, Entry
+from .agenda import Agenda
+from .records import UNFINISHED, Interrupted
+from .resources import Resources
+
+__all__ = ["OwnedPartition", "StoredActor"]
+
+
+class OwnedPartition:
+    """This node's hold on a partition, and what it has learned of its reminders and unfinished messages."""
+
+    def __init__(self, owner: Ownership, clock: Clock) -> None:
+        self.owner: Ownership = owner
+        self.agenda: Agenda = Agenda()
+        self.unfinished: set[str] = set()
+        """The paths of the actors that are known to have an unfinished message, or a commit of one."""
+        self.closed: bool = False
+        self._scanned = False
+        self._boottime = clock.boottime
+        self._valid_until = 0.0
+
+    def is_owned(self) -> bool:
+        """Return whether no other node can own the partition now. Only then may memory answer a read."""
+        now = self._boottime()
+        if now >= self._valid_until:
+            self._valid_until = now + self.owner.lease.valid_for_s
+        return now < self._valid_until and not self.closed
+
+    def close(self) -> None:
+        """Let no more turns begin."""
+        self.closed = True
+
+    def note_scanned(self) -> None:
+        """Note that `unfinished` is complete."""
+        self._scanned = True
+
+    def may_be_unfinished(self, path: str) -> bool:
+        """Return whether the Store may have an unfinished message of an actor."""
+        return path in self.unfinished or not self._scanned
+
+
+class StoredActor:
+    """The entries of one actor, and the version of its state that this node has last read or written."""
+
+    __slots__ = ("key", "partition", "path", "resources", "saved", "version")
+
+    def __init__(self, resources: Resources, partition: OwnedPartition, path: str) -> None:
+        self.resources: Resources = resources
+        self.partition: OwnedPartition = partition
+        self.path: str = path
+        self.key: str = resources.spec.keys.states + path
+        """The key of its state in the Store."""
+        self.version: int = ABSENT
+        self.saved: bytes = b""
+        """The state at `version`."""
+
+    @property
+    def name(self) -> str:
+        """Such as `Cart[ann]`."""
+        return f"{self.resources.spec.name}[{self.path}]"
+
+    @property
+    def unfinished_key(self) -> str:
+        """The key of the record of its unfinished message."""
+        return self.resources.spec.keys.reminder(self.path, UNFINISHED)
+
+    def note_saved(self, version: int, state: bytes) -> None:
+        """Note that the Store has `state` at `version`."""
+        self.version, self.saved = version, state
+
+    async def get(self, key: str) -> Entry | None:
+        """Read an entry that no earlier commit of this partition can still change."""
+        try:
+            if self.partition.owner.in_doubt:
+                await self.partition.owner.settle()
+            return await self.resources.store.get(key)
+        except (Replaced, Unavailable) as error:
+            why = str(error) or "it has moved"
+            raise Interrupted(f"{self.name} could not be read: {why}", outcome=Outcome.NOT_APPLIED) from error
+
+    def seal(self, value: bytes) -> bytes:
+        """Encrypt `value` if the actor's state is encrypted."""
+        return self.resources.spec.states.sealed(self.key, value)
+
+    def unseal(self, value: bytes) -> bytes:
+        """Undo `seal`."""
+        return self.resources.spec.states.opened(Entry(self.key, value, ABSENT))
