@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any
 
 import pytest
 
-from coterie.kernel import Journal
+from coterie.calls.services import Replies
+from coterie.kernel import Execution, Journal, StoreLease
+from coterie.kernel.partitions.groups import Ownership
+from coterie.ports.background import cancel_and_wait
+from coterie.work.actors.activation import Activation
+from coterie.work.actors.turns import Turn
+from coterie.work.schedules import schedule
 
 from .switches import safeguard
 
@@ -21,3 +28,75 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "read", nothing)
     patch.setattr(Journal, "records", property(lambda _: {}))
     patch.setattr(Journal, "conditions", lambda journal, _key: journal.owner)
+
+
+@safeguard("replies")
+def forget_replies(patch: pytest.MonkeyPatch) -> None:
+    """A repeated call or message does not find the reply of the first, and so runs again."""
+    run, numbers = Replies.run, count()
+
+    def under_a_new_key(replies: Replies, method: Any, key: str, *rest: Any) -> Any:
+        return run(replies, method, f"{key}-{next(numbers)}", *rest)
+
+    patch.setattr(Replies, "run", under_a_new_key)
+    patch.setattr(Activation, "_recorded", _nothing)
+
+
+@safeguard("stable keys")
+def make_up_new_keys(patch: pytest.MonkeyPatch) -> None:
+    """The calls of a repeated execution have other idempotency keys than the first time."""
+    numbers = count()
+    for execution in (Execution, Turn):
+        patch.setattr(execution, "key", lambda *_: f"new-{next(numbers)}")
+
+
+@safeguard("lease expiry")
+def believe_for_ever(patch: pytest.MonkeyPatch) -> None:
+    """A node relies on its lease whatever its own clock says."""
+    patch.setattr(StoreLease, "valid_for_s", property(lambda _: 1e6))
+
+
+@safeguard("settling")
+def leave_commits_in_doubt(patch: pytest.MonkeyPatch) -> None:
+    """A commit that got no answer may still arrive after its owner has read the Store again."""
+    patch.setattr(Ownership, "settle", _nothing)
+
+
+@safeguard("release after a failure")
+def keep_failed_claims(patch: pytest.MonkeyPatch) -> None:
+    """A call that has failed keeps its key for as long as its node has other work."""
+    patch.setattr(Replies, "_end", _nothing)
+    patch.setattr(Replies, "_end_later", lambda *_: None)
+
+
+@safeguard("takeover")
+def never_take_over(patch: pytest.MonkeyPatch) -> None:
+    """The calls and the ticks of a dead node stay its own."""
+    decide = schedule.decide
+
+    async def no_lease(_: Replies) -> int:
+        return 0
+
+    def as_if_alive(plan: Any, policy: Any, record: Any, _alive: Any, **others: Any) -> Any:
+        running = {run.tick for run in (record.runs if record else ()) if run.status == "running"}
+        return decide(plan, policy, record, running, **others)
+
+    patch.setattr(Replies, "_lease_for_claims", no_lease)
+    patch.setattr(schedule, "decide", as_if_alive)
+
+
+@safeguard("outliving the caller")
+def cancel_with_the_caller(patch: pytest.MonkeyPatch) -> None:
+    """An idempotent call is cancelled when its caller leaves."""
+    run = Replies.run
+
+    async def run_while_awaited(replies: Replies, *given: Any) -> bytes:
+        try:
+            return await run(replies, *given)
+        finally:
+            await cancel_and_wait(tuple(replies._running))
+
+    patch.setattr(Replies, "run", run_while_awaited)
+
+
+async def _nothing(*_: object) -> None: ...

@@ -5,14 +5,12 @@ import functools
 from dataclasses import dataclass, field
 from typing import Any
 
-from virtual import FaultyCluster, simulate, until
+from simulation.topics.virtual import FaultyCluster, simulate, until
 
 from coterie import Actor, App, reentrant
+from coterie.gateway.admin import actors as admin
 from coterie.node import Node
-from coterie.ports.context import CURRENT
-from coterie.work.actors.block import ActorBlock
-from coterie.work.actors.host import Host
-from coterie.work.actors.records import PARTITIONS, partition_of
+from coterie.ports.store import Entry
 
 
 class Refused(Exception):
@@ -34,11 +32,14 @@ def virtual(test: Any) -> Any:
     return run
 
 
-def host_of(node: Node) -> Host:
-    return next(iter(node.runtime.block(ActorBlock).hosts.values()))
+async def outcomes(*calls: Any) -> list[Any]:
+    """Make the calls at once, and return the result or the error of each."""
+    return await asyncio.gather(*calls, return_exceptions=True)
 
 
 class ActorCluster(FaultyCluster):
+    """Asks `fault` about every commit. It knows of the actors what operators can ask."""
+
     block = "/"
     news_delay_s = 0.005
 
@@ -49,23 +50,39 @@ class ActorCluster(FaultyCluster):
         self.calls.clear()
         return self
 
+    async def placement(self) -> admin.ActorType:
+        """Return what each node hosts of the app's first type of actor."""
+        return (await admin.actors(self.nodes[0].runtime)).types[0]
+
+    async def show(self, key: str) -> admin.ActorDetail:
+        return await admin.actor(self.nodes[0].runtime, (await self.placement()).name, key)
+
     async def balanced(self, within_s: float = 5) -> None:
-        def even() -> bool:
-            shares = [len(host_of(node).partitions) for node in self.nodes]
-            return sum(shares) == PARTITIONS and max(shares) - min(shares) <= 1
+        async def even() -> bool:
+            placement = await self.placement()
+            shares = [node.partitions for node in placement.nodes]
+            everywhere = len(shares) == len(self.nodes) and sum(shares) == placement.partitions
+            return everywhere and max(shares) - min(shares) <= 1
 
         await until(even, within_s)
 
-    def key_on(self, index: int) -> str:
-        owned = host_of(self.nodes[index]).partitions
-        return next(key for n in range(1000) if partition_of(key := f"k{n}") in owned)
+    async def key_on(self, index: int) -> str:
+        """Return the key of an actor that lives on a node."""
+        for number in range(1000):
+            if (await self.show(key := f"k{number}")).node == self.nodes[index].name:
+                return key
+        raise AssertionError(f"node {index} has no actors")
+
+    async def entries(self) -> tuple[Entry, ...]:
+        """Return all that the Store holds."""
+        return (await self.store.scan("", limit=10_000)).entries
+
+    async def keys(self) -> list[str]:
+        return [entry.key for entry in await self.entries()]
 
     async def call_from(self, node: Node, method: Any, *args: Any) -> Any:
-        token = CURRENT.set(node.call)
-        try:
+        with self.on(node):
             return await method(*args)
-        finally:
-            CURRENT.reset(token)
 
 
 class Pads(ActorCluster):

@@ -1,77 +1,81 @@
 """A message takes effect once, whatever happens to any commit. Each safeguard has a mutant."""
 
 import asyncio
+from itertools import count
 from typing import Any
 
 import pytest
-from actor_kit import ActorCluster, Notes, Pads, host_of, virtual
-from mutation import fails_with_mutant
-from test_actor_messages import outcomes
-from virtual import Fault
+from actor_kit import ActorCluster, Notes, Pads, outcomes, virtual
+from msgspec.structs import replace
+from safeguards import fails_without
+from simulation.topics.virtual import Fault
+from stores import IgnoresChecks
 
 from coterie import Actor, App, CoterieError, Outcome, Unavailable, deadline, step
-from coterie.calls.services import ServiceBinding
-from coterie.kernel.partitions.groups import Ownership
-from coterie.work.actors.activation import Activation
-from coterie.work.actors.client import ActorRemote
-from coterie.work.actors.host import Partition
-from coterie.work.actors.records import partition_of
-from coterie.work.actors.saving import Saver
-
-COMMITS = 8
-"""The intent, a step, the other actor and this one: for the message, and again for its reminder."""
+from coterie.node import connect
+from coterie.ports.wire import Channel, Wire
 
 
 @virtual
-async def fault_at(number: int, fault: Fault) -> None:
+async def fault_at(number: int, fault: Fault) -> int:
+    """Let the commit with this number meet a fault, check the effects, and return the number of commits."""
     async with Pads(3) as c:
-        a, b, commits = c.key_on(1), c.key_on(2), []
-
-        def choose(write: str) -> Fault | None:
-            if "/map/" not in write and "/reminder/" not in write:
-                return None
-            commits.append(write)
-            return fault if len(commits) == number else None
-
-        c.fault = choose
+        a, b = await c.key_on(1), await c.key_on(2)
+        c.fault = lambda _: fault if len(c.writes) == number else None
         await c.pad(a).spread("x", b)
         await asyncio.sleep(8)
-        assert len(commits) >= number if number else len(commits) == COMMITS
+        assert len(c.writes) >= number
         for key in (a, b):
             assert await c.pad(key).read() == ["x", "x again"]
             assert await c.saved.get(key) == Notes(["x", "x again"])
         assert [each.value async for each in c.counts.scan()] == [1, 1]
+        return len(c.writes)
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_a_fault_at_every_commit(fault: Fault) -> None:
-    for number in range(1, COMMITS + 1):
-        fault_at(number, fault)
+    for number in range(fault_at(0, fault)):
+        fault_at(number + 1, fault)
 
 
-def test_the_number_of_commits() -> None:
-    fault_at(0, ("lost", 0))
+def test_a_message_with_two_outside_effects_takes_at_most_four_commits() -> None:
+    assert fault_at(0, ("lost", 0)) <= 2 * 4  # The message, and its reminder.
 
 
 def a_nested_call_is_not_repeated() -> None:
-    fault_at(4, ("late", 0.5))
+    test_a_fault_at_every_commit(("late", 0.5))
 
 
 @virtual
 async def a_lost_answer_is_looked_up() -> None:
     async with Pads() as c:
-        c.once("/map/", ("lost", 0))
+        c.once("", ("lost", 0))
         assert await outcomes(c.pad("a").add("x")) == [["x"]]
+
+
+class Echoing:
+    """A wire, or a channel of one, that delivers each request twice."""
+
+    def __init__(self, inner: Wire | Channel) -> None:
+        self._inner: Any = inner
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def connect(self, address: str) -> "Echoing":
+        return Echoing(self._inner.connect(address))
+
+    async def request(self, *given: Any, **named: Any) -> Any:
+        await self._inner.request(*given, **named)
+        return await self._inner.request(*given, **named)
 
 
 @virtual
 async def a_delayed_first_attempt_has_no_effect() -> None:
     async with Pads() as c:
-        c.nodes[0].runtime.bindings[ServiceBinding, c.app.services["Pad"]].send.__self__._new_id = lambda: (
-            "the same"
-        )
-        assert [await c.pad("a").add("x") for _ in range(2)] == [["x"], ["x"]]
+        ports = replace(c.nodes[0].runtime.ports, wire=Echoing(c.network.wire("caller")))
+        async with connect(c.app, ports=ports):
+            assert await c.pad("a").add("x") == ["x"]
 
 
 @virtual
@@ -85,7 +89,7 @@ async def a_write_behind_its_back_is_kept() -> None:
 @virtual
 async def a_node_without_its_lease_answers_no_read() -> None:
     async with Pads(2) as c:
-        pad, cut = c.pad(c.key_on(1)), c.nodes[1]
+        pad, cut = c.pad(await c.key_on(1)), c.nodes[1]
         await pad.add("old")
         c.frozen[cut.name] = asyncio.get_running_loop().time() + 4
         await asyncio.sleep(2)
@@ -96,8 +100,8 @@ async def a_node_without_its_lease_answers_no_read() -> None:
 @virtual
 async def a_former_owner_cannot_commit() -> None:
     async with Pads(2) as c:
-        pad = c.pad(c.key_on(1))
-        c.once("/map/", ("frozen", 3))
+        pad = c.pad(await c.key_on(1))
+        c.once("", ("frozen", 3))
         adding = asyncio.ensure_future(c.call_from(c.nodes[1], pad.add, "x"))
         await asyncio.sleep(2)
         assert await pad.read() == []
@@ -108,7 +112,7 @@ async def a_former_owner_cannot_commit() -> None:
 @virtual
 async def a_commit_in_doubt_cannot_arrive_after_the_next_activation() -> None:
     async with Pads() as c:
-        c.once("/map/", ("late", 1))
+        c.once("", ("late", 1))
         with deadline(0.03), pytest.raises(Unavailable) as raised:
             await c.pad("a").add("x")
         assert raised.value.outcome is Outcome.UNKNOWN
@@ -122,7 +126,7 @@ async def unsaved_state_does_not_leak() -> None:
     async with Pads() as c:
         pad = c.pad("a")
         await pad.read()
-        c.once("/map/", ("late", 1))
+        c.once("", ("late", 1))
         with deadline(0.03):
             ended = await outcomes(pad.add("x"), pad.read(), pad.slow("y", 0))
         assert all(isinstance(each, CoterieError) for each in ended)
@@ -130,37 +134,33 @@ async def unsaved_state_does_not_leak() -> None:
 
 
 @pytest.mark.parametrize(
-    ("scenario", "function", "old", "new"),
+    ("scenario", "safeguard"),
     [
-        (a_nested_call_is_not_repeated, ActorRemote._metadata, "and execution is not None", "and False"),
-        (a_lost_answer_is_looked_up, Activation._recorded, "not turn.replies", "True"),
-        (a_delayed_first_attempt_has_no_effect, Saver._commit, "checks.append(Check(key, ABSENT))", "pass"),
-        (a_write_behind_its_back_is_kept, Saver._commit, "Check(activation.stored, activation.version)", ""),
-        (a_node_without_its_lease_answers_no_read, Partition.is_owned, "now < self._valid_until and ", ""),
-        (
-            a_former_owner_cannot_commit,
-            Saver._commit,
-            "activation.partition.owner.commit",
-            "host.store.commit",
-        ),
-        (
-            a_commit_in_doubt_cannot_arrive_after_the_next_activation,
-            Ownership.settle,
-            "self.in_doubt",
-            "False",
-        ),
-        (
-            unsaved_state_does_not_leak,
-            Activation._run_in_order,
-            "method.awaits and self.saver is not None",
-            "False",
-        ),
-        (unsaved_state_does_not_leak, Activation._execute, "if self.saver is None", "if not turn.changed"),
+        (a_nested_call_is_not_repeated, "stable keys"),
+        (a_nested_call_is_not_repeated, "journal"),
+        (a_lost_answer_is_looked_up, "replies"),
+        (a_node_without_its_lease_answers_no_read, "lease expiry"),
+        (a_commit_in_doubt_cannot_arrive_after_the_next_activation, "settling"),
+        (unsaved_state_does_not_leak, "actors: unsaved state stays inside"),
+        (unsaved_state_does_not_leak, "actors: a read waits for earlier commits"),
     ],
 )
-def test_each_safeguard_is_needed(scenario: Any, function: Any, old: str, new: str) -> None:
+def test_each_safeguard_is_needed(scenario: Any, safeguard: str) -> None:
+    if scenario is not a_nested_call_is_not_repeated:  # That one is a test of its own.
+        scenario()
+    with fails_without(safeguard):
+        scenario()
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [a_delayed_first_attempt_has_no_effect, a_write_behind_its_back_is_kept, a_former_owner_cannot_commit],
+)
+def test_the_checks_of_a_commit_are_needed(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario()
-    with fails_with_mutant(function, old, new):
+    whole = Pads._store_of
+    monkeypatch.setattr(Pads, "_store_of", lambda *given: IgnoresChecks(whole(*given), "notes/map/"))
+    with pytest.raises(AssertionError):
         scenario()
 
 
@@ -173,16 +173,16 @@ async def test_nodes_come_and_go_without_a_failed_call() -> None:
                 assert len(await c.pad(key).add(str(n))) == n + 1
                 await asyncio.sleep(0.1)
 
+        async def owners() -> list[str]:
+            return [(await c.show(str(n))).node for n in range(64)]
+
+        before = await owners()
         calls = asyncio.gather(*map(fill, "abcdefgh"))
-        before = [set(host_of(node).partitions.values()) for node in c.nodes]
-        await c.add()
+        added = await c.add()
         await c.balanced(within_s=1)
-        assert all(
-            set(host_of(node).partitions.values()) < had for node, had in zip(c.nodes, before, strict=False)
-        )
-        leaving = c.nodes.pop(1)
-        await leaving.drain()
-        await leaving.close()
+        moved_to = {new for old, new in zip(before, await owners(), strict=True) if new != old}
+        assert moved_to == {added.name}
+        await c.stop(1)
         await c.balanced(within_s=0.5)
         await c.kill(1)
         await calls
@@ -191,8 +191,10 @@ async def test_nodes_come_and_go_without_a_failed_call() -> None:
 @virtual
 async def test_a_handover_waits_for_a_slow_message_without_stopping_its_neighbors() -> None:
     async with Pads(2) as c:
-        key = c.key_on(1)
-        neighbor = next(k for k in map(str, range(9999)) if partition_of(k) == partition_of(key))
+        key = await c.key_on(1)
+        partition, numbers = (await c.show(key)).partition, count()
+        while (await c.show(neighbor := str(next(numbers)))).partition != partition:
+            pass
         calls = asyncio.gather(c.pad(key).relay([neighbor, key], "peek", 4), c.pad(key).add("x"))
         await asyncio.sleep(0.1)
         draining = asyncio.create_task(c.nodes[1].drain())
@@ -201,7 +203,8 @@ async def test_a_handover_waits_for_a_slow_message_without_stopping_its_neighbor
             await c.pad(neighbor).add("y")
         assert await calls == [[], ["x"]]
         await draining
-        assert key in host_of(c.nodes[0]).active
+        found = await c.show(key)
+        assert (found.node, found.active) == (c.nodes[0].name, True)
 
 
 @virtual

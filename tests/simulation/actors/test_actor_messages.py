@@ -5,7 +5,8 @@ from typing import Any
 
 import pydantic
 import pytest
-from actor_kit import ActorCluster, Notes, Pads, Refused, host_of, virtual
+from actor_kit import ActorCluster, Notes, Pads, Refused, outcomes, virtual
+from safeguards import without
 
 from coterie import (
     Actor,
@@ -26,23 +27,16 @@ from coterie import (
     deadline,
     idempotency_key,
 )
-from coterie.calls.services import ServiceBlock
 from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.gateway.admin import actors as admin
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.maps import delete_entry, put_entry
-from coterie.kernel import read_all
-from coterie.work.actors import reminders as scheduling
-
-
-async def outcomes(*calls: Any) -> list[Any]:
-    return await asyncio.gather(*calls, return_exceptions=True)
 
 
 @virtual
 async def test_messages_take_turns_and_reads_cost_no_request_to_the_store() -> None:
     async with Pads(2) as c:
-        for key in (c.key_on(0), c.key_on(1)):
+        for key in (await c.key_on(0), await c.key_on(1)):
             await asyncio.gather(*(c.pad(key).slow(item, 0.1) for item in "abc"))
             assert await c.saved.get(key) == Notes(["a", "b", "c"])
             before = len(c.writes), c.calls["get"]
@@ -99,13 +93,14 @@ async def test_calls_with_one_idempotency_key_get_the_first_answer() -> None:
 @virtual
 async def test_a_deleted_actor_leaves_nothing_behind() -> None:
     async with Pads() as c:
+        before = await c.keys()
         await c.pad("a").add("x")
         await c.pad("a").delete()
         assert await c.pad("a").add("y") == ["y"]
         await c.pad("a").delete()
         await asyncio.sleep(300)
-        assert not await read_all(c.store, "notes/map/") + await read_all(c.store, "notes/actor/re")
-        assert not host_of(c.nodes[0]).active
+        assert await c.keys() == before
+        assert not (await c.show("a")).active
 
 
 @virtual
@@ -117,7 +112,7 @@ async def test_mailboxes_and_activations_are_bounded() -> None:
         assert "max_active" in str(crowded)
         assert {(type(each), each.outcome) for each in (full, crowded)} == {(Overloaded, Outcome.NOT_APPLIED)}
         assert [len(await c.pad(key).read()) for key in "cdab"] == [0, 0, 3, 1]
-        assert len(host_of(c.nodes[0]).active) == 2
+        assert len(await admin.activations(c.nodes[0].runtime)) == 2
 
 
 @virtual
@@ -154,7 +149,7 @@ async def test_hooks_run_around_each_activation() -> None:
 @virtual
 async def test_a_cycle_is_named_unless_it_ends_in_a_reentrant_method() -> None:
     async with Pads(2) as c:
-        a, b = c.key_on(0), c.key_on(1)
+        a, b = await c.key_on(0), await c.key_on(1)
         with pytest.raises(CallCycle) as raised:
             await c.pad("outside").relay([a, b, a])
         assert raised.value.message.endswith(f": Pad[{a}].relay -> Pad[{b}].relay -> Pad[{a}].read")
@@ -179,13 +174,13 @@ async def test_a_reentrant_call_waits_for_the_activation_but_not_for_the_first_m
 @virtual
 async def test_a_redirect_is_no_error_in_metrics_or_traces() -> None:
     async with Pads(2) as c:
-        pad, leaving = c.pad(c.key_on(1)), c.nodes[1]
+        pad, leaving = c.pad(await c.key_on(1)), c.nodes[1]
         spans: list[Any] = []
         leaving.runtime.operations.tracer.record = lambda span, *_: spans.append(span)
         await asyncio.gather(pad.slow("x", 1), *(pad.add("y") for _ in range(20)), leaving.drain())
-        counted = leaving.runtime.block(ServiceBlock).dispatcher.statistics["Pad.add"]
-        assert counted.began >= 20
-        assert not counted.failures
+        shown = {family.name: family.samples for family in leaving.collect()}
+        assert sum(each.value for each in shown["coterie_calls_total"] if "add" in each.labels[-1]) >= 20
+        assert not shown["coterie_calls_failed_total"]
         assert spans
         assert not [each for each in spans if each.error]
 
@@ -202,7 +197,7 @@ async def test_an_index_on_the_state_is_refused() -> None:
 @virtual
 async def test_one_of_several_deadlocked_chains_is_refused(size: int) -> None:
     async with Pads(size) as c:
-        keys = [c.key_on(n) for n in range(size)]
+        keys = [await c.key_on(n) for n in range(size)]
         pairs = list(zip(keys, keys[1:] + keys[:1], strict=True))
         [error] = filter(None, await outcomes(*(c.pad(a).relay([b], pause_s=0.1) for a, b in pairs)))
         assert isinstance(error, CallCycle)
@@ -262,13 +257,13 @@ async def test_a_failing_reminder_is_reported_and_retried() -> None:
 
 
 @virtual
-async def test_more_reminders_than_fit_in_memory_all_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduling, "MAX_EXPECTED", 8)
-    async with Pads() as c:
-        await outcomes(*(c.pad("a").later(str(n), 1 + n % 3, name=str(n)) for n in range(60)))
-        assert len(host_of(c.nodes[0]).active["a"].partition.reminders._expected) <= 8
-        await asyncio.sleep(30)
-        assert sorted(map(int, await c.pad("a").read())) == list(range(60))
+async def test_more_reminders_than_fit_in_memory_all_run() -> None:
+    with without("actors: room for reminders"):
+        async with Pads() as c:
+            await outcomes(*(c.pad("a").later(str(n), 1 + n % 3, name=str(n)) for n in range(60)))
+            await asyncio.sleep(30)
+            assert sorted(map(int, await c.pad("a").read())) == list(range(60))
+            assert c.calls["scan"] > 1, "the later ones were forgotten, and found again"
 
 
 @virtual
@@ -286,7 +281,7 @@ async def test_a_timer_ends_when_it_is_cancelled_or_its_actor_is_idle() -> None:
 @virtual
 async def test_operators_see_a_hot_actor_and_can_edit_its_state() -> None:
     async with Pads(2) as c:
-        runtime, key = c.nodes[0].runtime, c.key_on(1)
+        runtime, key = c.nodes[0].runtime, await c.key_on(1)
         await c.pad("quiet").add("x")
         for _ in range(9):
             await outcomes(asyncio.sleep(0.5), *(c.pad(key).read() for _ in range(80)))
@@ -321,7 +316,7 @@ async def test_tenants_rules_and_encryption_apply() -> None:
                 assert await c.pad("a").add("classified") == ["classified"]
                 await c.pad("a").later(f"classified {tenant}", 1, 100)
         await asyncio.sleep(2)
-        assert not [each for each in await read_all(c.store, "") if b"classified" in each.value]
+        assert not [each for each in await c.entries() if b"classified" in each.value]
         with as_tenant("a/b"):
             assert await c.pad("a").read() == ["classified", "classified a/b"]
         for who in (Principal("user", "eve", "globex"), Principal("user", "ann")):

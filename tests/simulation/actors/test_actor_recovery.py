@@ -5,10 +5,9 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from actor_kit import ActorCluster, Refused, virtual
-from mutation import fails_with_mutant
-from test_actor_messages import outcomes
-from virtual import Fault
+from actor_kit import ActorCluster, Refused, outcomes, virtual
+from safeguards import fails_without
+from simulation.topics.virtual import Fault
 
 from coterie import (
     Actor,
@@ -25,10 +24,6 @@ from coterie import (
 )
 from coterie.gateway.admin import actors as admin
 from coterie.ports.context import current
-from coterie.work.actors.activation import Activation
-from coterie.work.actors.recovery import Intent, unfinished_turn
-from coterie.work.actors.reminders import Reminders
-from coterie.work.actors.turns import Turn
 
 ROUTES = ["actor", "map", "topic", "service", "workflow"]
 
@@ -112,7 +107,7 @@ class Bank(ActorCluster):
 
     async def __aenter__(self) -> Any:
         await super().__aenter__()
-        self.ann = self.account(self.key_on(-1))
+        self.ann = self.account(await self.key_on(-1))
         await self.ann.deposit(5)
         return self
 
@@ -198,21 +193,22 @@ async def test_a_message_that_skips_its_earlier_write_is_reported(diverges: bool
 
 
 @virtual
-async def impatient_caller(number: int, fault: Fault) -> None:
+async def impatient_caller(number: int, fault: Fault) -> int:
+    """Let the commit with this number meet a fault, count the money, and return the number of commits."""
     async with Bank() as c:
-        faults = iter([*[None] * number, fault])
-        c.fault = lambda write: next(faults, None) if "/map/" in write or "/reminder/" in write else None
+        c.writes.clear()
+        c.fault = lambda _: fault if len(c.writes) == number else None
         with suppress(CoterieError), deadline(0.04):
             await c.ann.pay("map")
         assert (await c.settled())[1] == 5
-        assert not list(faults)
+        assert len(c.writes) >= number
+        return len(c.writes)
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_a_fault_at_every_commit_of_a_message_whose_deadline_passes(fault: Fault) -> None:
-    for number in range(4):  # The intent, the effect, the count of attempts, the state.
-        impatient_caller(number, fault)
+    for number in range(impatient_caller(0, fault)):
+        impatient_caller(number + 1, fault)
 
 
 @virtual
@@ -275,43 +271,18 @@ async def test_a_call_that_took_effect_is_not_refused_as_a_deadlock() -> None:
             await bob.pay("actor", c.ann.key)
 
 
-@pytest.mark.slow("src/coterie/actors")
-@pytest.mark.parametrize(
-    ("test", "args", "function", "old", "new"),
-    [
-        (test_a_message_outlives_its_node_and_its_caller, ["map"], Turn.step, "await self.record()", "pass"),
-        (
-            test_a_message_outlives_its_node_and_its_caller,
-            ["map"],
-            Reminders._scan,
-            "_is_intent(entry)",
-            "False",
-        ),
-        (test_no_other_message_overtakes_it, ["pay"], Activation._activate, "self.turn = unfinished", "pass"),
-        (impatient_caller, [3, ("slow", 0)], Intent.survives, "self.sent and", "False and"),
-        (
-            test_it_is_finished_after_an_outage_unless_its_journal_has_expired,
-            [],
-            unfinished_turn,
-            "host.journal_s",
-            "1e9",
-        ),
-        (
-            test_a_duplicate_gets_the_reply_of_the_finished_message,
-            [],
-            Turn.key,
-            "calls[target])",
-            "len(calls))",
-        ),
-        (
-            test_a_call_that_took_effect_is_not_refused_as_a_deadlock,
-            [],
-            Activation._queue,
-            "await self._recorded(turn)",
-            "None",
-        ),
-    ],
-)
-def test_each_safeguard_is_needed(test: Any, args: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
-        test(*args)
+MUTANTS = {
+    "recording the message": lambda: test_a_message_outlives_its_node_and_its_caller("map"),
+    "looking for an unfinished message": lambda: test_a_message_outlives_its_node_and_its_caller("map"),
+    "the unfinished message is first": lambda: test_no_other_message_overtakes_it("pay"),
+    "a passing error does not end the message": lambda: impatient_caller(0, ("slow", 0)),
+    "no repeat without the journal": test_it_is_finished_after_an_outage_unless_its_journal_has_expired,
+    "calls in any order": test_a_duplicate_gets_the_reply_of_the_finished_message,
+    "a duplicate is no deadlock": test_a_call_that_took_effect_is_not_refused_as_a_deadlock,
+}
+
+
+@pytest.mark.parametrize("safeguard", MUTANTS)
+def test_each_safeguard_is_needed(safeguard: str) -> None:
+    with fails_without(f"actors: {safeguard}"):
+        MUTANTS[safeguard]()

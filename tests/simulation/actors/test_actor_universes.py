@@ -12,29 +12,16 @@ from coterie.testing.simulation.program import Campaign, Trial
 HERE = Path(__file__).parent
 pytestmark = pytest.mark.slow("src/coterie/actors", "src/coterie/sharding", "src/coterie/testing/simulation")
 
-TWO_OWNERS = """
-mutate(Host.activate, "partition_of(path))", "min(self.partitions, default=0))")
-mutate(ActorRemote.send, "partition_of(path)", "int(deadline * 1000) % 64")
-"""
 MUTANTS = {
-    "answered from an older state": TWO_OWNERS,
-    "overwrote version": """
-Saver.commit = Saver._commit
-async def overwrite(self, batch):
-    actor = self._activation
-    actor.version = await actor.host.spec.states.put(actor.path, 1)
-    await self.commit(batch)
-Saver._commit = overwrite
-""",
-    "a change that the engine does not have": 'mutate(Activation._execute, "self.saver is None", "True")',
-    "applied one message twice": 'mutate(Saver._commit, "reply is not None", "False")',
+    "answered from an older state": "actors: one owner",
+    "overwrote version": "actors: saving on the version that was read",
+    "a change that the engine does not have": "actors: a change waits for its commit",
+    "applied one message twice": "actors: saving the reply",
 }
 PROGRAM = """
-from mutation import mutate
-from coterie.work.actors.activation import Activation, Saver
-from coterie.work.actors.block import ActorRemote, Host
-if not hasattr(Host, "mutated"):
-    Host.mutated = exec({!r})
+if not hasattr(App, "broken"):  # Every host imports this, and all share Coterie.
+    from safeguards import switch_off
+    App.broken = switch_off({!r})
 """
 
 

@@ -5,14 +5,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from actor_kit import ActorCluster, host_of, virtual
-from mutation import fails_with_mutant
-from test_actor_messages import outcomes
+from actor_kit import ActorCluster, outcomes, virtual
+from safeguards import fails_without
 
 from coterie import Actor, App, NotFound, Outcome
 from coterie.gateway.admin.actors import reminders
-from coterie.kernel.partitions.groups import Groups
-from coterie.work.actors.host import Host
 
 
 @dataclass
@@ -59,7 +56,7 @@ class Mixed(ActorCluster):
         self.app = self.old
         await self.add()
         await self.balanced()
-        self.line = self.new.client(New).for_key(self.key_on(1))
+        self.line = self.new.client(New).for_key(await self.key_on(1))
         return self
 
     async def state(self) -> Any:
@@ -81,7 +78,8 @@ async def test_a_partition_moves_only_if_a_call_needs_the_new_version(
     async with Mixed() as c:
         await asyncio.gather(*(c.line.add(*arguments) for _ in range(5)))
         assert await c.state() == state
-        assert len(host_of(c.nodes[0]).partitions) == 32 + moved
+        assert {node.partitions for node in (await c.placement()).nodes} == {32 + moved, 32 - moved}
+        assert (await c.show(c.line.key)).node == c.nodes[1 - moved].name
 
 
 @virtual
@@ -89,19 +87,16 @@ async def test_new_methods_fields_and_reminders_work_beside_an_old_node() -> Non
     async with Mixed() as c:
         assert await outcomes(c.line.annotate("gift")) == [None]
         await asyncio.sleep(75)
-        assert c.line.key in host_of(c.nodes[1]).active  # The pin has expired.
+        found = await c.show(c.line.key)
+        assert (found.node, found.active) == (c.nodes[1].name, True)  # The pin has expired.
         assert await c.state() == NewLine(10, "gift")
         await asyncio.sleep(7)
         assert await c.state() == NewLine(10, "gift!")
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
-@pytest.mark.parametrize(
-    ("function", "old", "new"),
-    [(Groups._assignees, "not self._pins", "True"), (Host.read_call, "if await", "if False and await")],
-)
-def test_each_safeguard_is_needed(function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+@pytest.mark.parametrize("safeguard", ["actors: moving for a call", "actors: moving for a reminder"])
+def test_each_safeguard_is_needed(safeguard: str) -> None:
+    with fails_without(safeguard):
         test_new_methods_fields_and_reminders_work_beside_an_old_node()
 
 

@@ -69,7 +69,7 @@ async def test_nodes_that_are_too_few_for_a_quorum_are_not_probed() -> None:
     for _ in range(10):
         with pytest.raises(Unavailable, match="2 nodes offer Reader, and 3 are to be asked") as raised:
             await remote.several(
-                Pending(plan, ("Reader.read", b""), None, deadline=now + 1, until=now, key=None), 3
+                Pending(plan, "Reader.read", b"", None, deadline=now + 1, until=now, key=None), 3
             )
         assert raised.value.outcome is Outcome.NOT_APPLIED
     assert all(breaker.would_admit(now) for breaker in breakers)
