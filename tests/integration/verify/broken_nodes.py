@@ -7,21 +7,14 @@ import sys
 from pathlib import Path
 
 from coterie.testing.verify.systems.node import app
-from coterie.work.workflows import Runner
-from coterie.work.workflows.run import Run
 
-sys.path.append(str(Path(__file__).parents[2] / "simulation" / "workflows"))
+sys.path.append(str(Path(__file__).parents[2]))
 
-from workflow_scenarios import MUTANTS
+from safeguards import switch_off
 
 __all__ = ["app"]
 
-mutate, _ = MUTANTS[os.environ["MUTANT"]]
-mutate()
-
-
-async def _unaware(*_: object) -> None:
-    """A node that checks whether it still owns a run would hide a missing fence most of the time."""
-
-
-Run.check_owned = Runner._stop_if_replaced = _unaware  # type: ignore[assignment,method-assign]
+switch_off(os.environ["MUTANT"])
+# A node that checks whether it still owns a run would hide a missing fence most of the time.
+switch_off("workflows: asking who owns a run")
+switch_off("workflows: interrupting lost runs")

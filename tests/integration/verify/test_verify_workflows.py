@@ -42,7 +42,7 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
 
 
 @pytest.mark.slow("src/coterie/testing/verify", "src/coterie/workflows")
-@pytest.mark.parametrize(("mutant", "kind"), [("no_journal", "kill"), ("no_fence", "pause")])
+@pytest.mark.parametrize(("mutant", "kind"), [("journal", "kill"), ("workflows: fence", "pause")])
 async def test_nodes_without_a_safeguard_are_found(
     mutant: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,17 +1,20 @@
-"""A `Cluster` on the simulator's clock, whose writes for topics can be made to go wrong one by one."""
+"""A `Cluster` on the simulator's clock, whose writes can be made to go wrong one by one."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial, wraps
 from typing import Any
 
+from msgspec.structs import replace
+
 from coterie import App, CoterieError, Unavailable
-from coterie.ports.store import Commit
+from coterie.node import Connection, Node, connect
+from coterie.ports.store import Commit, Entry, Store
 from coterie.testing import Cluster
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run
@@ -44,6 +47,50 @@ def simulate(scenario: Callable[[], Awaitable[Any]], seed: int = 0) -> Any:
     return ended[0]
 
 
+def virtual(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run an `async` test in virtual time. It fails if it takes more than a quarter of an hour."""
+
+    @wraps(test)
+    def run_test(**fixtures: Any) -> None:
+        simulate(lambda: asyncio.wait_for(test(**fixtures), 900))
+
+    return run_test
+
+
+def on_cluster(app: App, nodes: int = 1) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+    """Run an `async` test in virtual time, within a `Cluster`. It gets that as `cluster`, if it asks."""
+
+    def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+        fixtures = dict(inspect.signature(test).parameters)
+        asks = fixtures.pop("cluster", None) is not None
+
+        @wraps(test)
+        async def within(**given: Any) -> None:
+            async with Cluster(app, nodes=nodes) as cluster:
+                await (test(cluster=cluster, **given) if asks else test(**given))
+
+        within.__signature__ = inspect.Signature([*fixtures.values()])  # type: ignore[attr-defined]
+        return virtual(within)
+
+    return decorate
+
+
+async def deploy(cluster: Cluster, app: App) -> None:
+    """Stop all nodes, and start one of another program on the same data."""
+    while cluster.nodes:
+        await cluster.stop(0)
+    cluster.app = app
+    await cluster.add()
+
+
+async def entries(store: Store, app: App) -> list[Entry]:
+    """Return all that an app keeps in a Store."""
+    found: list[Entry] = []
+    while page := (await store.scan(f"{app.name}/", after=found[-1].key if found else "")).entries:
+        found += page
+    return found
+
+
 async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:
     """Wait until `met` returns something true, for up to so many virtual seconds."""
     for _ in range(int(within_s / 0.25) + 1):
@@ -57,7 +104,8 @@ async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:
 class FaultyCluster(Cluster):
     """Asks `fault` about each write: by the keys that it puts or deletes, or `append` and a topic."""
 
-    block = "/topic/"
+    block: str | None = None
+    """What the keys of a commit must contain to meet faults. By default, a running node's commits all do."""
     news_delay_s = 0.05
 
     def __init__(self, app: App, nodes: int = 1, lease_s: float = 1.0) -> None:
@@ -67,11 +115,23 @@ class FaultyCluster(Cluster):
         self.calls: Counter[str] = Counter()
         self.frozen: dict[str, float] = {}
         self.tasks: list[asyncio.Task[Any]] = []
+        self.started: set[str] = set()
 
     def once(self, part: str, fault: Fault) -> None:
         """Let the next write whose description has `part` meet a fault."""
         left = [fault]
         self.fault = lambda write: left.pop() if left and part in write else None
+
+    @asynccontextmanager
+    async def caller(self, **ports: Any) -> AsyncIterator[Connection]:
+        """Connect a program that is no node. It has the ports of the first node, except for these."""
+        async with connect(self.app, ports=replace(self.nodes[0].runtime.ports, **ports)) as connection:
+            yield connection
+
+    async def add(self, **options: Any) -> Node:
+        node = await super().add(**options)
+        self.started.add(node.name)
+        return node
 
     async def _open_engine(self) -> None:
         await super()._open_engine()
@@ -134,9 +194,12 @@ class _Store:
         await self._thaw()
         what = " ".join((*(put.key for put in commit.puts), *commit.deletes))
         apply = partial(self._inner.commit, commit)
-        return await (
-            self._cluster.write(self._node, what, apply) if self._cluster.block in what else apply()
-        )
+        return await (self._cluster.write(self._node, what, apply) if self._is_exposed(what) else apply())
+
+    def _is_exposed(self, what: str) -> bool:
+        if (block := self._cluster.block) is not None:
+            return block in what
+        return self._node in self._cluster.started
 
     def watch(self, prefix: str) -> Any:
         return self._inner.watch(prefix) if "/reply/" in prefix else self._delayed_watch(prefix)

@@ -10,18 +10,21 @@ import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from mutation import mutate
+from msgspec.structs import replace
+from operating import operating
+from safeguards import switch_off
+from stores import WrappedStore
 
-from coterie import App, Cancelled, Conflict, Parked, Retry, gather, sleep, step, wait_for
+from coterie import App, Cancelled, Conflict, Handle, Parked, Retry, gather, sleep, step, wait_for
+from coterie.gateway.admin.workflows import RunDetail, show_run
+from coterie.kernel import Ports
+from coterie.ports.store import Commit
 from coterie.testing.simulation import World
-from coterie.testing.simulation.nodes import connected, run_node
+from coterie.testing.simulation.nodes import Watch, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.work.workflows import Handle, Head, Runner, Status, runner
-from coterie.work.workflows.keys import Keys
-from coterie.work.workflows.run import Run
-from coterie.work.workflows.waits import Waits
 
 DAY_S = 86400.0
 
@@ -33,6 +36,8 @@ class Program:
         self.app = App("owners")
         self.effects: list[str] = []
         self.nodes: Counter[str] = Counter()
+        self.conflicts = 0
+        """How many commits of the nodes the Store has refused."""
         self.go = self.app.signal("go", int)
         self.run = self.app.workflow(self.play)
 
@@ -90,11 +95,22 @@ class Program:
     async def sleeps_long(self) -> None:
         await self.naps(200.0)
 
-    async def head(self, run: Handle[Any]) -> Head:
-        return await self.run.runs().read(run.path)
+    def counting_conflicts(self, ports: Ports) -> Ports:
+        program = self
+
+        class Counting(WrappedStore):
+            async def commit(self, commit: Commit) -> int:
+                try:
+                    return await self.inner.commit(commit)
+                except Conflict:
+                    program.conflicts += 1
+                    raise
+
+        return replace(ports, store=Counting(ports.store))
 
 
-Client = Callable[[World, Program], Awaitable[None]]
+Show = Callable[[Handle[Any]], Awaitable[RunDetail]]
+Client = Callable[[World, Program, Show], Awaitable[None]]
 SCENARIOS: dict[str, tuple[Client, int]] = {}
 
 
@@ -106,31 +122,22 @@ def on_nodes(count: int) -> Callable[[Client], Client]:
     return register
 
 
-MUTANTS = {
-    "retries_unchecked": (Run._backs_off, "await self.check_owned()", "pass"),
-    "wakes_unchecked": (Waits.sleep, "await run.check_owned()", "pass"),
-    "never_ready": (Keys.index, "head.ready", "False"),
-    "mailbox_ignored": (Waits.suspend, "name in signals", "False"),
-    "parents_stay": (Waits.child, "self._run.node.is_crowded", "False"),
-    "no_handover": (Runner._release, "run.head.status is Status.RUNNING", "False"),
-}
-
-
-def scenario(name: str, mutant: str = "") -> Callable[[World], Any]:
+def scenario(name: str, *switched_off: str) -> Callable[[World], Any]:
     client, count = SCENARIOS[name]
 
     async def play(world: World) -> None:
-        if mutant:
-            mutate(*MUTANTS[mutant])
+        for safeguard in switched_off:
+            switch_off(safeguard)
         program, engine = Program(), StandIn(world)
         await engine.start()
         for number in range(count):
-            await world.start(f"node-{number}", run_node, engine, program.app)
+            node = partial(run_node, watch=Watch(ports=program.counting_conflicts))
+            await world.start(f"node-{number}", node, engine, program.app)
 
         async def main() -> None:
             await asyncio.sleep(1)
-            async with connected(engine, program.app), asyncio.timeout(300):
-                await client(world, program)
+            async with operating(engine, program.app) as operator, asyncio.timeout(300):
+                await client(world, program, lambda run: show_run(operator.runtime, run.path))
 
         await world.start("client", main)
         await world.wait("client")
@@ -146,30 +153,44 @@ async def cancel(run: Handle[Any]) -> None:
 
 
 @on_nodes(3)
-async def cancelling_interrupts_a_step_on_any_node(world: World, program: Program) -> None:
+async def cancelling_interrupts_a_step_on_any_node(world: World, program: Program, show: Show) -> None:
     run = await program.run.start("hangs")
     await asyncio.sleep(1)
     await cancel(run)
     assert program.effects == ["hang", "interrupted", "undo hang"], program.effects
 
 
+async def replace_the_owner(world: World, program: Program, show: Show, script: str) -> list[str]:
+    """Cancel a run while its node stands still, and return what that node does when it continues."""
+    run = await program.run.start(script)
+    await asyncio.sleep(1)
+    owner = (await show(run)).node
+    world.pause(owner)
+    await asyncio.sleep(10)
+    await cancel(run)
+    program.effects.clear()
+    world.resume(owner)
+    await asyncio.sleep(15)
+    return program.effects
+
+
 @on_nodes(2)
-async def a_replaced_owner_stops_its_step_and_starts_no_other(world: World, program: Program) -> None:
-    for script in ("hangs", "retries", "naps"):
-        run = await program.run.start(script)
-        await asyncio.sleep(1)
-        owner = (await program.head(run)).node
-        world.pause(owner)
-        await asyncio.sleep(10)
-        await cancel(run)
-        program.effects.clear()
-        world.resume(owner)
-        await asyncio.sleep(15)
-        assert program.effects == (["interrupted"] if script == "hangs" else []), (script, program.effects)
+async def a_replaced_owner_stops_its_step(world: World, program: Program, show: Show) -> None:
+    assert await replace_the_owner(world, program, show, "hangs") == ["interrupted"]
+
+
+@on_nodes(2)
+async def a_replaced_owner_does_not_retry(world: World, program: Program, show: Show) -> None:
+    assert await replace_the_owner(world, program, show, "retries") == []
+
+
+@on_nodes(2)
+async def a_replaced_owner_starts_no_other_step(world: World, program: Program, show: Show) -> None:
+    assert await replace_the_owner(world, program, show, "naps") == []
 
 
 @on_nodes(1)
-async def a_step_that_cannot_have_started_is_not_undone(world: World, program: Program) -> None:
+async def a_step_that_cannot_have_started_is_not_undone(world: World, program: Program, show: Show) -> None:
     runs = [await program.run.start("hangs", after_s=DAY_S), await program.run.start("sleeps")]
     await asyncio.sleep(1)
     for run in runs:
@@ -178,7 +199,9 @@ async def a_step_that_cannot_have_started_is_not_undone(world: World, program: P
 
 
 @on_nodes(1)
-async def a_caller_whose_clock_is_a_day_ahead_delays_nothing(world: World, program: Program) -> None:
+async def a_caller_whose_clock_is_a_day_ahead_delays_nothing(
+    world: World, program: Program, show: Show
+) -> None:
     world.clock("client", offset_s=DAY_S)
     signalled, cancelled = await program.run.start("waits"), await program.run.start("waits")
     await asyncio.sleep(1)
@@ -188,47 +211,53 @@ async def a_caller_whose_clock_is_a_day_ahead_delays_nothing(world: World, progr
 
 
 @on_nodes(1)
-async def a_gather_that_only_waits_leaves_memory(world: World, program: Program) -> None:
+async def a_gather_that_only_waits_leaves_memory(world: World, program: Program, show: Show) -> None:
     run = await program.run.start("waits_in_branches")
     await asyncio.sleep(5)
-    head = await program.head(run)
-    assert (head.status, head.signals) == (Status.DUE, ("go",)), head
+    shown = await show(run)
+    assert (shown.status, shown.signals) == ("due", ("go",)), shown
     await run.signal(program.go, 7)
     await asyncio.sleep(5)
-    head = await program.head(run)
-    assert (head.status, head.signals, program.effects) == (Status.DUE, (), ["mail"]), head
+    shown = await show(run)
+    assert (shown.status, shown.signals, program.effects) == ("due", (), ["mail"]), shown
     assert await run.result() == 7
     assert program.effects == ["mail", "mail"], program.effects
 
 
 @on_nodes(1)
-async def a_gather_misses_no_signal_while_it_leaves_memory(world: World, program: Program) -> None:
+async def a_gather_misses_no_signal_while_it_leaves_memory(
+    world: World, program: Program, show: Show
+) -> None:
     async def tell(number: int) -> None:
         run = await program.run.start("waits_first")
         await asyncio.sleep(number / 10)
         await run.signal(program.go, number)
         await asyncio.sleep(10)
-        assert not (await program.head(run)).signals
+        assert not (await show(run)).signals
 
     await asyncio.gather(*map(tell, range(30)))
 
 
 @on_nodes(1)
-async def a_waiting_branch_does_not_hide_a_bug_in_another(world: World, program: Program) -> None:
+async def a_waiting_branch_does_not_hide_a_bug_in_another(world: World, program: Program, show: Show) -> None:
     with suppress(Parked):
         await program.run("has_a_bug")
         raise AssertionError("the run was not parked")
 
 
 @on_nodes(1)
-async def parents_that_fill_a_node_make_room_for_their_children(world: World, program: Program) -> None:
-    runner._MAX_RUNS = 5
+async def parents_that_fill_a_node_make_room_for_their_children(
+    world: World, program: Program, show: Show
+) -> None:
+    switch_off("workflows: room for runs")
     await asyncio.gather(*(program.run("parent") for _ in range(12)))
     assert program.effects == ["mail"] * 12, program.effects
 
 
 @on_nodes(1)
-async def deployments_do_not_park_a_run_that_waits_for_its_child(world: World, program: Program) -> None:
+async def deployments_do_not_park_a_run_that_waits_for_its_child(
+    world: World, program: Program, show: Show
+) -> None:
     run = await program.run.start("patient_parent")
     for _ in range(12):
         await asyncio.sleep(6)
@@ -239,19 +268,11 @@ async def deployments_do_not_park_a_run_that_waits_for_its_child(world: World, p
 
 
 @on_nodes(16)
-async def sixteen_nodes_share_a_burst_without_racing_for_each_run(world: World, program: Program) -> None:
-    commit, conflicts = Runner._claim, []
-
-    async def counted(*arguments: Any) -> Any:
-        try:
-            return await commit(*arguments)
-        except Conflict as error:
-            conflicts.append(error)
-            raise
-
-    Runner._claim = counted  # type: ignore[assignment,method-assign]
+async def sixteen_nodes_share_a_burst_without_racing_for_each_run(
+    world: World, program: Program, show: Show
+) -> None:
     await asyncio.gather(*(program.run.start("quick", after_s=6) for _ in range(400)))
     await asyncio.sleep(8)
     assert len(program.effects) == 400
-    assert len(conflicts) < 4 * 400, (len(conflicts), program.nodes)
+    assert program.conflicts < 4 * 400, (program.conflicts, program.nodes)
     assert max(program.nodes.values()) < 200, program.nodes

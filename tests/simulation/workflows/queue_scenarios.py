@@ -12,18 +12,15 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
-import msgspec
+from operating import check_nothing_is_left
+from safeguards import switch_off
 
 from coterie import App, Cancelled, CoterieError, Transaction, sleep, step
-from coterie.ports.store import Commit
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.work.workflows.ownership import OwnedRun
-from coterie.work.workflows.places import Places
 
 NODES = ("a", "b", "c")
 PLACES, PER_KEY = 4, 2
@@ -113,49 +110,17 @@ async def under_faults(world: World) -> dict[str, Any]:
     world.check_processes()
     most = [0, 0]
     async with connected(engine, office.app):
-        store = office.visit.runs().store
         for number in range(3):
             for each in range(12):
                 for what, there in enumerate(await office.seen.get(f"{number}-{each}") or ()):
                     most[what] = max(most[what], there)
         if most[0] > PLACES or most[1] > PER_KEY:
             raise Violation(f"{most[0]} runs were under way at once, {most[1]} of one key", promise=PROMISE)
-        for left in ("queue", "place"):
-            with suppress(CoterieError):
-                if found := (await store.scan(f"office/workflow/{left}/")).entries:
-                    raise Violation(f"all runs have ended, and {found[0].key} is left", promise=PROMISE)
+    await check_nothing_is_left(engine, office.app)
     return {"most": most[0], "of_a_key": most[1]}
 
 
-def any_node_takes() -> None:
-    """A node takes runs whether or not another one has taken some since it counted the places."""
-    commit = Places.commit
-
-    def unchecked(self: Places, taken: Any) -> Commit:
-        return Commit(commit(self, taken).puts)
-
-    Places.commit = unchecked  # type: ignore[method-assign]
-
-
-def places_leak() -> None:
-    """A run that has ended keeps its place."""
-    commit = OwnedRun.commit
-
-    async def leaking(self: OwnedRun, each: Commit) -> int | None:
-        kept = tuple(key for key in each.deletes if "/place/" not in key)
-        return await commit(self, msgspec.structs.replace(each, deletes=kept))
-
-    OwnedRun.commit = leaking  # type: ignore[method-assign]
-
-
-MUTANTS: dict[str, Callable[[], None]] = {each.__name__: each for each in (any_node_takes, places_leak)}
-
-
-def mutated(name: str) -> Callable[[World], Any]:
-    """Return the scenario with a mutant at work."""
-
-    async def play(world: World) -> Any:
-        MUTANTS[name]()
-        return await under_faults(world)
-
-    return play
+def without(safeguard: str) -> Callable[[World], Any]:
+    """Return the scenario, which then runs without a safeguard."""
+    switch_off(safeguard)
+    return under_faults

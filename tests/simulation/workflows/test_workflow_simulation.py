@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from ownership_scenarios import SCENARIOS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
@@ -32,10 +33,18 @@ def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) 
 
 
 @pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
-@pytest.mark.parametrize("mutant", ["no_fence", "no_journal", "undone_forwards", "signals_missed"])
-def test_a_missing_safeguard_is_found(mutant: str) -> None:
+@pytest.mark.parametrize(
+    ("safeguard", "scenario"),
+    [
+        ("workflows: fence", "paused_owner"),
+        ("journal", "under_faults"),
+        ("workflows: undoing backwards", "under_faults"),
+        ("workflows: check of the mailbox", "racing_signals"),
+    ],
+)
+def test_a_missing_safeguard_is_found(safeguard: str, scenario: str) -> None:
     requests = [Request(seed=seed) for seed in range(20)]
-    found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), requests, jobs=2)
+    found = explore_pinned(Target(f"{FILE}:without", (safeguard, scenario)), requests, jobs=2)
     try:
         assert any(result.verdict is Verdict.VIOLATED for result in found)
     finally:
@@ -50,10 +59,10 @@ def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
 
 
 @pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
-@pytest.mark.parametrize("mutant", ["any_node_takes", "places_leak"])
-def test_a_queue_without_a_safeguard_is_found(mutant: str) -> None:
+@pytest.mark.parametrize("safeguard", ["workflows: check of a queue's places", "workflows: freeing places"])
+def test_a_queue_without_a_safeguard_is_found(safeguard: str) -> None:
     requests = [Request(seed=seed) for seed in range(10)]
-    found = explore_pinned(Target(f"{QUEUES}:mutated", (mutant,)), requests, jobs=2)
+    found = explore_pinned(Target(f"{QUEUES}:without", (safeguard,)), requests, jobs=2)
     try:
         assert any(result.verdict is Verdict.VIOLATED for result in found)
     finally:
@@ -61,7 +70,7 @@ def test_a_queue_without_a_safeguard_is_found(mutant: str) -> None:
 
 
 @pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
-@pytest.mark.parametrize("name", re.findall(r"@on_nodes.*\nasync def (\w+)", OWNERSHIP.read_text()))
+@pytest.mark.parametrize("name", SCENARIOS)
 def test_runs_change_hands_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
@@ -69,17 +78,18 @@ def test_runs_change_hands_safely(name: str) -> None:
 
 @pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 @pytest.mark.parametrize(
-    ("mutant", "name"),
+    ("safeguard", "name"),
     [
-        ("retries_unchecked", "a_replaced_owner_stops_its_step_and_starts_no_other"),
-        ("wakes_unchecked", "a_replaced_owner_stops_its_step_and_starts_no_other"),
-        ("never_ready", "a_caller_whose_clock_is_a_day_ahead_delays_nothing"),
-        ("mailbox_ignored", "a_gather_misses_no_signal_while_it_leaves_memory"),
-        ("parents_stay", "parents_that_fill_a_node_make_room_for_their_children"),
-        ("no_handover", "deployments_do_not_park_a_run_that_waits_for_its_child"),
+        ("workflows: interrupting lost runs", "a_replaced_owner_stops_its_step"),
+        ("workflows: asking who owns a run", "a_replaced_owner_does_not_retry"),
+        ("workflows: asking who owns a run", "a_replaced_owner_starts_no_other_step"),
+        ("workflows: due whatever the clocks say", "a_caller_whose_clock_is_a_day_ahead_delays_nothing"),
+        ("workflows: last look into the mailbox", "a_gather_misses_no_signal_while_it_leaves_memory"),
+        ("workflows: parents make room", "parents_that_fill_a_node_make_room_for_their_children"),
+        ("workflows: handover", "deployments_do_not_park_a_run_that_waits_for_its_child"),
     ],
 )
-def test_a_careless_change_of_hands_is_found(mutant: str, name: str) -> None:
-    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name, mutant)), [Request(seed=1)])
+def test_a_careless_change_of_hands_is_found(safeguard: str, name: str) -> None:
+    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name, safeguard)), [Request(seed=1)])
     assert result.verdict is not Verdict.OK
     assert re.search("AssertionError|TimeoutError|Parked", f"{result.message}{result.detail}"), result.message

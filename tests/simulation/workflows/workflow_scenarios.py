@@ -18,6 +18,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from operating import check_nothing_is_left, operating
+from safeguards import switch_off
+
 from coterie import (
     App,
     Cancelled,
@@ -30,12 +33,10 @@ from coterie import (
     step_key,
     wait_for,
 )
-from coterie.kernel import Journal
-from coterie.ports.store import ABSENT, Check
+from coterie.gateway.admin.workflows import show_run
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-from coterie.work.workflows import run, waits
 
 NODES = ("a", "b", "c")
 BOOKINGS = ("flight", "hotel", "car")
@@ -192,17 +193,14 @@ async def under_faults(world: World) -> dict[str, Any]:
         raise Violation("ten minutes after the last fault a trip has not ended", promise=PROMISE) from None
     world.check_processes()
     await asyncio.sleep(60)
-    async with connected(engine, trips.app):
+    async with operating(engine, trips.app) as operator:
         for trip in sorted(trips.started):
-            head = await trips.travel.runs().read(trips.travel.handle(trip).path)
+            run = await show_run(operator.runtime, trips.travel.handle(trip).path)
             ended = (
-                len(trip) if head.status == "done" else "Cancelled" if head.status == "cancelled" else "Full"
+                len(trip) if run.status == "done" else "Cancelled" if run.status == "cancelled" else "Full"
             )
             trips.judge(trip, ended, await trips.stories.get(trip) or [])
-        store = trips.travel.runs().store
-        for left in ("own", "due", "queue", "place", "log", "signal"):
-            if found := (await store.scan(f"trips/workflow/{left}/")).entries:
-                raise Violation(f"all runs have ended, and {found[0].key} is left", promise="nothing is left")
+    await check_nothing_is_left(engine, trips.app)
     return {"trips": len(trips.started), "paid": len(trips.bank.keeps)}
 
 
@@ -226,12 +224,12 @@ async def paused_owner(world: World) -> dict[str, Any]:
         await world.start(name, run_node, engine, trips.app)
 
     async def client() -> None:
-        async with connected(engine, trips.app):
+        async with operating(engine, trips.app) as operator:
             for trip in ("1-free", "2-free", "3-free"):
                 handle = await fly.start(trip, id=trip)
                 while not await trips.stories.get(trip):
                     await asyncio.sleep(0.01)
-                owner = (await fly.runs().read(handle.path)).node
+                owner = (await show_run(operator.runtime, handle.path)).node
                 world.pause(owner, 10.0)
                 await handle.cancel()
                 with suppress(Cancelled):
@@ -274,48 +272,7 @@ async def racing_signals(world: World) -> dict[str, Any]:
     return {}
 
 
-def no_fence() -> None:
-    """A node that was replaced, or whose run was cancelled, may still write."""
-    run.Run.checks = property(lambda self: ())  # type: ignore[assignment,method-assign]
-
-
-def no_journal() -> None:
-    """Nobody looks whether a step was done before."""
-
-    async def read(self: Journal) -> dict[str, Any]:
-        return {}
-
-    Journal.read = read  # type: ignore[assignment,method-assign]
-    Journal.conditions = lambda self, key: self.owner  # type: ignore[assignment,method-assign]
-
-
-def undone_forwards() -> None:
-    """What was done first is undone first."""
-    run.sorted = lambda values, key=None, reverse=False: sorted(values, key=key)  # type: ignore[attr-defined]
-
-
-def signals_missed() -> None:
-    """A run that begins to wait does not notice a signal that comes at that moment."""
-    waits.Check = lambda key, version: Check(f"{key} is not there", ABSENT)  # type: ignore[assignment,misc]
-
-
-MUTANTS: dict[str, tuple[Callable[[], None], Callable[[World], Any]]] = {
-    mutant.__name__: (mutant, scenario)
-    for mutant, scenario in (
-        (no_fence, paused_owner),
-        (no_journal, under_faults),
-        (undone_forwards, under_faults),
-        (signals_missed, racing_signals),
-    )
-}
-
-
-def mutated(name: str) -> Callable[[World], Any]:
-    """Return the scenario that shows a mutant, with that mutant at work."""
-    mutate, scenario = MUTANTS[name]
-
-    async def play(world: World) -> Any:
-        mutate()
-        return await scenario(world)
-
-    return play
+def without(safeguard: str, scenario: str) -> Callable[[World], Any]:
+    """Return a scenario that runs without a safeguard."""
+    switch_off(safeguard)
+    return {each.__name__: each for each in (under_faults, paused_owner, racing_signals)}[scenario]

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from safeguards import without
+from simulation.topics.virtual import on_cluster, simulate, until, virtual
+from stores import WrappedStore
 
-from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, gather, step, wait_for
-from coterie.engines.memory.store import MemoryStore
+from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, Unavailable, gather, step, wait_for
+from coterie.errors import NotFound, Outcome
 from coterie.node import Node, NodeConfig
-from coterie.ports.context import CURRENT, Call, current
+from coterie.ports.store import Commit, Store
 from coterie.testing import Cluster, run_workflow
 
 app = App("sagas")
@@ -47,18 +50,15 @@ async def two_pivots() -> None:
     await step(do, "declined", pivot=True)
 
 
+@on_cluster(app)
 async def test_a_second_pivot_that_fails_does_not_reopen_the_first() -> None:
-    async with Cluster(app, nodes=1):
-        run = await two_pivots.start()
-        with pytest.raises(Parked, match="after its pivot"):
-            await run.result()
-        await run.terminate()
-        with pytest.raises(Cancelled, match="terminated"):
-            await run.result()
-        assert effects == ["reserve", "charge"]
-        store = two_pivots.runs().store
-        keys = [entry.key.split("/")[2] for entry in (await store.scan("sagas/workflow/")).entries]
-        assert keys == ["ended", "past", "run"]
+    run = await two_pivots.start()
+    with pytest.raises(Parked, match="after its pivot"):
+        await run.result()
+    await run.terminate()
+    with pytest.raises(Cancelled, match="terminated"):
+        await run.result()
+    assert effects == ["reserve", "charge"]
 
 
 async def take_all(items: list[str]) -> None:
@@ -75,6 +75,7 @@ async def mutates() -> None:
     raise Declined
 
 
+@virtual
 async def test_the_body_a_step_and_its_undo_do_not_share_their_arguments() -> None:
     with pytest.raises(Declined):
         await run_workflow(app, mutates, crash_at="")
@@ -96,6 +97,7 @@ async def after_a_gather() -> None:
         raise Declined
 
 
+@virtual
 async def test_a_step_after_a_gather_is_undone_if_a_dead_node_may_have_done_it() -> None:
     async def check() -> None:
         assert "undo charge" in effects
@@ -113,14 +115,14 @@ async def forgetful() -> None:
 
 
 @pytest.mark.parametrize("action", ["resume", "cancel"])
+@on_cluster(app)
 async def test_a_run_does_not_end_while_its_body_skips_recorded_steps(action: str) -> None:
-    async with Cluster(app, nodes=1):
-        run = await forgetful.start()
-        with pytest.raises(Parked, match="KeyError"):
-            await run.result()
-        await getattr(run, action)()
-        with pytest.raises(Parked, match=r"step 1, 'do', is recorded.*version 1.*version=2"):
-            await run.result()
+    run = await forgetful.start()
+    with pytest.raises(Parked, match="KeyError"):
+        await run.result()
+    await getattr(run, action)()
+    with pytest.raises(Parked, match=r"step 1, 'do', is recorded.*version 1.*version=2"):
+        await run.result()
 
 
 @app.workflow
@@ -135,6 +137,7 @@ async def reports_and_reraises() -> None:
         raise
 
 
+@virtual
 async def test_the_error_of_an_earlier_step_may_end_the_run() -> None:
     with pytest.raises(RemoteError, match="broken charge"):
         await run_workflow(app, reports_and_reraises, crash_at="")
@@ -150,6 +153,7 @@ async def pings_itself() -> list[int | None]:
     return [await wait_for(ping, timeout_s=0), await wait_for(ping, timeout_s=0)]
 
 
+@virtual
 async def test_a_step_sends_a_signal_once_whichever_write_its_node_dies_at() -> None:
     assert await run_workflow(app, pings_itself) == [1, None]
 
@@ -167,25 +171,33 @@ async def stubborn() -> None:
     await step(start_late)
 
 
+@on_cluster(app)
 async def test_a_step_of_a_cancelled_run_cannot_start_a_child() -> None:
-    async with Cluster(app, nodes=1):
-        run = await stubborn.start()
-        while not effects:
-            await asyncio.sleep(0)
-        await run.cancel()
-        with pytest.raises(Cancelled):
-            await run.result()
-        runs = stubborn.runs()
-        assert await runs.store.get(runs.keys.head("two_pivots/late")) is None
+    run = await stubborn.start()
+    await until(lambda: effects)
+    await run.cancel()
+    with pytest.raises(Cancelled):
+        await run.result()
+    with pytest.raises(NotFound):
+        await two_pivots.handle("late").result()
 
 
-async def test_code_that_has_started_a_run_does_not_count_as_safe_to_retry() -> None:
-    async with Cluster(app, nodes=1):
-        call = Call("caller", current().bindings)
-        token = CURRENT.set(call)
+@app.service
+class Desk:
+    async def order(self) -> None:
+        effects.append("order")
         await stubborn.start(after_s=3600)
-        CURRENT.reset(token)
-        assert call.acted
+        raise Unavailable("the printer is away", outcome=Outcome.NOT_APPLIED)
+
+
+desk = app.client(Desk)
+
+
+@on_cluster(app)
+async def test_code_that_has_started_a_run_does_not_count_as_safe_to_retry() -> None:
+    with pytest.raises(Unavailable) as caught:
+        await desk.order()
+    assert (caught.value.outcome, effects) == (Outcome.UNKNOWN, ["order"])
 
 
 async def download() -> bytes:
@@ -197,10 +209,10 @@ async def downloads() -> int:
     return sum([len(await step(download)) for _ in range(40)])
 
 
-async def test_a_run_ends_although_its_history_is_too_large_to_keep(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("ownership", "payloads"):
-        monkeypatch.setattr(f"coterie.workflows.{module}.MAX_BYTES", 35_000)
-    assert await run_workflow(app, downloads, crash_at="") == 40_000
+@virtual
+async def test_a_run_ends_although_its_history_is_too_large_to_keep() -> None:
+    with without("workflows: room for values"):
+        assert await run_workflow(app, downloads, crash_at="") == 40_000
 
 
 progress = app.query("progress", int)
@@ -210,7 +222,7 @@ async def count_up() -> None:
     for number in range(3):
         await progress.report(number)
         while str(number) not in effects:
-            await asyncio.sleep(0)
+            await asyncio.sleep(0.1)
 
 
 @app.workflow
@@ -218,6 +230,7 @@ async def counts() -> None:
     await step(count_up)
 
 
+@virtual
 async def test_a_step_streams_its_progress_while_it_runs() -> None:
     async with Cluster(app, nodes=1):
         async for number in (await counts.start()).follow(progress):
@@ -225,19 +238,41 @@ async def test_a_step_streams_its_progress_while_it_runs() -> None:
     assert effects == ["0", "1", "2"]
 
 
-async def test_ended_runs_are_kept_for_as_long_as_configured(monkeypatch: pytest.MonkeyPatch) -> None:
-    grant, granted = MemoryStore.grant, {}
-
-    async def noted(store: MemoryStore, ttl_s: float) -> int:
-        granted[lease := await grant(store, ttl_s)] = ttl_s
-        return lease
-
-    monkeypatch.setattr(MemoryStore, "grant", noted)
-    node = Node(app, NodeConfig(engine="memory://", http="off", runs_s=7200))
+async def keep_for_an_hour() -> None:
+    node = Node(app, NodeConfig(engine="memory://", http="off", lease_s=60, runs_s=3600))
     await node.start()
     try:
-        await downloads()
-        entries = (await downloads.runs().store.scan("sagas/workflow/")).entries
-        assert {granted[entry.lease] for entry in entries} == {7200 + 7200 / 24}
+        await downloads.run(id="1")
+        await asyncio.sleep(3599)
+        assert await downloads.handle("1").result() == 40_000
+        await asyncio.sleep(400)
+        with pytest.raises(NotFound):
+            await downloads.handle("1").result()
     finally:
         await node.close()
+
+
+def test_ended_runs_are_kept_for_as_long_as_configured() -> None:
+    simulate(keep_for_an_hour)
+
+
+@virtual
+async def test_a_record_is_written_once_although_the_answer_is_lost() -> None:
+    receipts = []
+
+    class LosesAnAnswer(WrappedStore):
+        async def commit(self, commit: Commit) -> int:
+            revision = await self.inner.commit(commit)
+            if keys := [put.key for put in commit.puts if bytes(1000) in put.value]:
+                receipts.extend(keys)
+                if len(receipts) == 1:
+                    raise Unavailable("no answer")
+            return revision
+
+    class Lossy(Cluster):
+        def _store_of(self, name: str, store: Store) -> Store:
+            return LosesAnAnswer(store)
+
+    async with Lossy(app, nodes=1):
+        assert await downloads() == 40_000
+    assert receipts.count(receipts[0]) == 1

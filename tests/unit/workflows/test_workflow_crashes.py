@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from safeguards import without
+from simulation.topics.virtual import virtual
 
 from coterie import App, InvalidArgument, Transaction, gather, sleep, step, wait_for
-from coterie.kernel import Journal
 from coterie.testing import run_workflow
 
 app = App("trips")
@@ -64,6 +65,7 @@ async def tour() -> list[str]:
     return await gather(step(trip, False) for _ in range(2))
 
 
+@virtual
 async def test_clocks_jump_over_the_sleeps_of_children() -> None:
     assert await run_workflow(app, tour, crash_at="") == ["car", "car"]
 
@@ -76,10 +78,12 @@ async def check_success() -> None:
     }
 
 
+@virtual
 async def test_each_effect_happens_once_whichever_write_the_node_dies_at() -> None:
     assert await run_workflow(app, trip, False, check=check_success) == "car"
 
 
+@virtual
 async def test_everything_is_undone_once_and_backwards_whichever_write_the_node_dies_at() -> None:
     async def check() -> None:
         assert await notes.get("undone") == "hf"
@@ -104,6 +108,7 @@ async def party(boat: bool) -> list[int]:
     return [first, both, *several]
 
 
+@virtual
 async def test_parallel_steps_happen_once_and_are_undone_backwards() -> None:
     assert await run_workflow(app, party, False) == [1, 2, 2, 2]
 
@@ -122,6 +127,7 @@ async def impatient() -> bool | None:
     return answer
 
 
+@virtual
 async def test_a_wait_ends_in_time_whichever_write_the_node_dies_at() -> None:
     assert await run_workflow(app, impatient) is None
 
@@ -131,23 +137,22 @@ async def patient() -> list[bool]:
     return [await wait_for(answered), await wait_for(answered)]
 
 
+@virtual
 async def test_a_run_gets_its_signals_in_order_whichever_write_the_node_dies_at() -> None:
     signals = [(answered, True), (answered, False)]
     assert await run_workflow(app, patient, signals=signals) == [True, False]
 
 
+@virtual
 async def test_a_run_that_waits_for_a_signal_that_nobody_sends_is_an_error() -> None:
     with pytest.raises(InvalidArgument, match="waits for the signal 'answered', and nobody sends it"):
         await run_workflow(app, patient, signals=[(answered, True)])
 
 
-async def test_without_the_journal_effects_happen_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def read(self: Journal) -> dict[str, object]:
-        return {}
-
-    monkeypatch.setattr(Journal, "read", read)
-    monkeypatch.setattr(Journal, "conditions", lambda self, key: self.owner)
-    with pytest.raises(
-        AssertionError, match="flight does something else if its node dies after write 2 of 3"
+@virtual
+async def test_without_the_journal_effects_happen_twice() -> None:
+    with (
+        without("journal"),
+        pytest.raises(AssertionError, match="flight does something else if its node dies"),
     ):
         await run_workflow(app, flight)

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from simulation.topics.virtual import on_cluster
 
 from coterie import App, Parked, RemoteError, Retry, Workflow, gather, sleep, step
-from coterie.testing import Cluster
 
 TEXT = "x" * 2_000_000
 app = App("mistakes")
@@ -96,11 +96,11 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("workflow", MISTAKES, ids=lambda workflow: workflow.base)
+@on_cluster(app)
 async def test_a_mistake_parks_the_run_at_once(workflow: Workflow[[], Any]) -> None:
-    async with Cluster(app, nodes=1):
-        with pytest.raises(Parked, match=MISTAKES[workflow]) as caught:
-            await workflow()
-        assert len(caught.value.message) < 10_000
+    with pytest.raises(Parked, match=MISTAKES[workflow]) as caught:
+        await workflow()
+    assert len(caught.value.message) < 10_000
 
 
 @app.workflow
@@ -119,12 +119,12 @@ async def one_branch() -> int:
     return sum(await gather(*branches))  # type: ignore[call-overload]
 
 
+@on_cluster(app)
 async def test_errors_of_steps_are_answers_however_large_or_rude() -> None:
-    async with Cluster(app, nodes=1):
-        with pytest.raises(Refused, match=r"^small$"):
-            await refused("small")
-        with pytest.raises(RemoteError, match="Refused: xxx"):
-            await refused(TEXT)
-        with pytest.raises(RemoteError, match="SystemExit: enough"):
-            await left()
-        assert await one_branch() == 4
+    with pytest.raises(Refused, match=r"^small$"):
+        await refused("small")
+    with pytest.raises(RemoteError, match="Refused: xxx"):
+        await refused(TEXT)
+    with pytest.raises(RemoteError, match="SystemExit: enough"):
+        await left()
+    assert await one_branch() == 4

@@ -6,11 +6,13 @@ import asyncio
 from typing import Any
 
 import pytest
+from safeguards import without
+from simulation.topics.virtual import deploy, entries, on_cluster, virtual
 
-from coterie import App, EncryptionKeys, Handle, Parked, step, wait_for
+from coterie import App, EncryptionKeys, Parked, step, wait_for
 from coterie.errors import CorruptData, InvalidConfiguration, TooLarge
+from coterie.ports.store import Entry
 from coterie.testing import Cluster
-from coterie.work.workflows import payloads
 
 OLD, NEW = "o" * 32, "n" * 40
 app = App("values")
@@ -31,17 +33,16 @@ async def large(text: str, times: int) -> int:
     return len(grown + await step(grow, text, 1))
 
 
-async def entries(cluster: Cluster) -> dict[str, Any]:
-    store = cluster.nodes[0].runtime.ports.store
-    found: dict[str, Any] = {}
-    more = True
-    while more:
-        page = await store.scan("values/workflow/", after=max(found, default=""), limit=10)
-        found |= {entry.key: entry for entry in page.entries}
-        more = page.more
-    return found
+async def stored(cluster: Cluster) -> list[Entry]:
+    return await entries(cluster.nodes[0].runtime.ports.store, app)
 
 
+async def lasting_bytes(cluster: Cluster) -> int:
+    """Return the size of the values that do not expire."""
+    return sum(len(each.value) for each in await stored(cluster) if not each.lease)
+
+
+@virtual
 async def test_large_values_do_not_travel_with_each_write() -> None:
     text = "x" * 300_000
     async with Cluster(app, nodes=2) as cluster:
@@ -49,16 +50,18 @@ async def test_large_values_do_not_travel_with_each_write() -> None:
         run = await large.start(text, 5, id="1")
         with pytest.raises(Parked):
             await run.result()
-        found = await entries(cluster)
-        pieces = [each for key, each in found.items() if "/large/" in key]
-        assert sum(len(each.value) for each in pieces) > 1_800_000
-        assert all(len(each.value) < 1000 for key, each in found.items() if "/large/" not in key)
+        assert await lasting_bytes(cluster) > 1_800_000
+        before = {(each.key, each.version) for each in await stored(cluster)}
+        await run.resume()
+        with pytest.raises(Parked):
+            await run.result()
+        written = [each for each in await stored(cluster) if (each.key, each.version) not in before]
+        assert 0 < sum(len(each.value) for each in written) < 2000
         broken.clear()
         await run.resume()
         assert await run.result() == 1_800_000
         assert await (await large.start(text, 5, id="1")).result() == 1_800_000
-        left = await entries(cluster)
-        assert all(each.lease for each in left.values()), "all of it ends with the run"
+        assert await lasting_bytes(cluster) == 0, "all of it ends with the run"
 
 
 @app.workflow
@@ -66,10 +69,10 @@ async def passes_on(text: str) -> str:
     return await step(grow, text, 2)
 
 
-async def test_a_large_result_that_a_step_has_had_before_is_kept() -> None:
-    async with Cluster(app, nodes=1) as cluster:
-        assert await passes_on("x" * 100_000) == "x" * 200_000
-        assert all(each.lease for each in (await entries(cluster)).values())
+@on_cluster(app)
+async def test_a_large_result_that_a_step_has_had_before_is_kept(cluster: Cluster) -> None:
+    assert await passes_on("x" * 100_000) == "x" * 200_000
+    assert await lasting_bytes(cluster) == 0
 
 
 @app.error
@@ -88,17 +91,17 @@ async def waits(text: str) -> str:
     return await wait_for(go)
 
 
+@virtual
 async def test_the_arguments_of_a_run_that_is_tried_again_last_as_long_as_it_does() -> None:
     broken.append(1)
     async with Cluster(app, nodes=1) as cluster:
         run = await waits.start("x" * 100_000)
         with pytest.raises(Refused):
             await run.result()
-        assert all(each.lease for each in (await entries(cluster)).values())
+        assert await lasting_bytes(cluster) == 0
         broken.clear()
         await run.retry()
-        found = await entries(cluster)
-        assert not any(each.lease for key, each in found.items() if "/large/" in key)
+        assert await lasting_bytes(cluster) > 100_000
 
 
 @app.workflow
@@ -110,26 +113,23 @@ async def shows_once(number: int = 0) -> int:
     return await shows_once.continue_as_new(1)
 
 
-async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it() -> None:
-    async with Cluster(app, nodes=1) as cluster:
-        run = await shows_once.start()
-        assert await run.result() == 1
-        assert await run.query(shown) == "begun"
-        assert all(each.lease for each in (await entries(cluster)).values())
+@on_cluster(app)
+async def test_a_query_lasts_when_the_run_begins_anew_and_ends_with_it(cluster: Cluster) -> None:
+    run = await shows_once.start()
+    assert await run.result() == 1
+    assert await run.query(shown) == "begun"
+    assert await lasting_bytes(cluster) == 0
 
 
-async def test_a_value_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(payloads, "MAX_BYTES", 100_000)
-    async with Cluster(app, nodes=1):
-        with pytest.raises(TooLarge, match="the limit is"):
-            await large.start("x" * 200_000, 1)
-        with pytest.raises(Parked, match="the result of the step 'grow' cannot be stored"):
-            await large("x", 200_000)
-
-
-async def until_it_waits(run: Handle[Any]) -> None:
-    while (await run.workflow.runs().read(run.path)).status != "due":
-        await asyncio.sleep(0.005)
+@on_cluster(app)
+async def test_a_value_above_the_limit_is_refused() -> None:
+    with without("workflows: room for values"), pytest.raises(TooLarge, match="the limit is"):
+        await large.start("x" * 200_000, 1)
+    with (
+        without("workflows: room for values"),
+        pytest.raises(Parked, match="the result of the step 'grow' cannot be stored"),
+    ):
+        await large("x", 200_000)
 
 
 def secret_app(keys: EncryptionKeys | None) -> tuple[App, Any]:
@@ -146,6 +146,7 @@ def secret_app(keys: EncryptionKeys | None) -> tuple[App, Any]:
     return app, whisper
 
 
+@virtual
 async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
     app, whisper = secret_app(EncryptionKeys(OLD))
     async with Cluster(app, nodes=1) as cluster:
@@ -153,25 +154,27 @@ async def test_encrypted_values_can_be_read_only_with_the_key() -> None:
         await run.signal(go, " told secretly")
         assert await run.result() == "secretsecret told secretly"
         assert await run.query(shown) == "secret shown"
-        waits = await whisper.start("secret", id="2")
-        await until_it_waits(waits)
-        found = await entries(cluster)
+        await whisper.start("secret", id="2")
+        await asyncio.sleep(1)
+        found = await stored(cluster)
         assert len(found) > 5
-        assert not any(b"secret" in each.value for each in found.values())
+        assert not any(b"secret" in each.value for each in found)
 
 
-async def test_keys_can_be_replaced_while_runs_wait(tmp_path: Any) -> None:
-    engine = f"sqlite:///{tmp_path}/values.db"
+@virtual
+async def test_keys_can_be_replaced_while_runs_wait() -> None:
     app, whisper = secret_app(EncryptionKeys(OLD))
-    async with Cluster(app, nodes=1, engine=engine):
-        waits = await whisper.start("secret", id="1")
-        await until_it_waits(waits)
-    app, whisper = secret_app(None)
-    async with Cluster(app, nodes=1, engine=engine):
+    async with Cluster(app, nodes=1) as cluster:
+        await whisper.start("secret", id="1")
+        await asyncio.sleep(1)
+
+        app, whisper = secret_app(None)
+        await deploy(cluster, app)
         with pytest.raises(CorruptData, match="are encrypted"):
             await whisper.handle("1").query(shown)
-    app, whisper = secret_app(EncryptionKeys(NEW, OLD))
-    async with Cluster(app, nodes=1, engine=engine):
+
+        app, whisper = secret_app(EncryptionKeys(NEW, OLD))
+        await deploy(cluster, app)
         await whisper.handle("1").signal(go, "!")
         assert await whisper.run("secret", id="1") == "secretsecret!"
 

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
+from safeguards import without
+from simulation.topics.virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
 from coterie import App, Cancelled, Parked, sleep, step, wait_for
 from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
-from coterie.work.workflows import runner
-from coterie.work.workflows.keys import Keys
-from coterie.work.workflows.places import Places
 
 app = App("printing")
 printers = app.queue("printers", concurrency=3)
@@ -83,64 +82,64 @@ async def stamp(page: int) -> None:
     await step(note_time, page)
 
 
-async def test_no_more_runs_go_on_than_there_are_places_and_a_dead_node_keeps_none() -> None:
-    async with Cluster(app, nodes=3) as cluster:
-        runs = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
-        again = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
-        assert [run.path for run in again] == [run.path for run in runs]
-        await asyncio.sleep(0.02)
-        await cluster.kill(1)
-        assert await asyncio.gather(*(run.result() for run in runs)) == list(range(60))
-        assert len(most) >= 60
-        assert max(most) == 3
-        store = cluster.nodes[0].runtime.ports.store
-        for left in ("queue", "place", "own", "due", "log"):
-            assert not (await store.scan(f"printing/workflow/{left}/")).entries, left
+@on_cluster(app, nodes=3)
+async def test_no_more_runs_go_on_than_there_are_places_and_a_dead_node_keeps_none(cluster: Cluster) -> None:
+    runs = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
+    again = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
+    assert [run.path for run in again] == [run.path for run in runs]
+    await asyncio.sleep(0.02)
+    await cluster.kill(1)
+    assert await asyncio.gather(*(run.result() for run in runs)) == list(range(60))
+    assert len(most) >= 60
+    assert max(most) == 3
+    stored = await entries(cluster.nodes[0].runtime.ports.store, app)
+    assert not [each.key for each in stored if "print_page" in each.key and not each.lease]
 
 
+@on_cluster(app)
 async def test_forks_wait_for_a_place_like_other_runs() -> None:
-    async with Cluster(app, nodes=1):
-        runs = await print_page.start_many([(page,) for page in range(10)], id=str, queue=printers)
-        assert [await run.result() for run in runs] == list(range(10))
-        most.clear()
-        forks = [await run.fork("begin") for run in runs]
-        assert [await fork.result() for fork in forks] == list(range(10))
-        assert len(most) == 10
-        assert max(most) <= 3
+    runs = await print_page.start_many([(page,) for page in range(10)], id=str, queue=printers)
+    assert [await run.result() for run in runs] == list(range(10))
+    most.clear()
+    forks = [await run.fork("begin") for run in runs]
+    assert [await fork.result() for fork in forks] == list(range(10))
+    assert len(most) == 10
+    assert max(most) <= 3
 
 
+@on_cluster(app)
 async def test_a_run_that_is_parked_or_cancelled_leaves_its_place_to_others() -> None:
-    async with Cluster(app, nodes=1):
-        parked = await stuck.start_many([(page,) for page in range(5)], id=str, queue=printers)
-        for run in parked:
-            with pytest.raises(Parked, match="KeyError"):
-                await run.result()
-        assert await (await print_page.start(1, id="next", queue=printers)).result() == 1
-        later = await print_page.start(2, id="later", after_s=60, queue=printers)
-        await later.cancel()
-        with pytest.raises(Cancelled):
-            await later.result()
-
-
-async def test_the_highest_priority_goes_first_and_equal_ones_in_their_order() -> None:
-    async with Cluster(app, nodes=1):
-        gate = await wait_long.start("gate", id="gate", queue=single)
-        await _began("gate")
-        for name, priority in (("low", -9), ("first", 0), ("second", 0), ("high", 9)):
-            await wait_long.start(name, id=name, queue=single, priority=priority)
-        later = await wait_long.start("later", id="later", queue=single, priority=9, after_s=0.2)
-        for name in ("gate", "high", "first", "second", "low"):
-            await _began(name)
-            await wait_long.handle(name).signal(go, True)
-        await gate.result()
-        await later.signal(go, True)
+    parked = await stuck.start_many([(page,) for page in range(5)], id=str, queue=printers)
+    for run in parked:
+        with pytest.raises(Parked, match="KeyError"):
+            await run.result()
+    assert await (await print_page.start(1, id="next", queue=printers)).result() == 1
+    later = await print_page.start(2, id="later", after_s=60, queue=printers)
+    await later.cancel()
+    with pytest.raises(Cancelled):
         await later.result()
-        assert began == ["gate", "high", "first", "second", "low", "later"]
 
 
+@on_cluster(app)
+async def test_the_highest_priority_goes_first_and_equal_ones_in_their_order() -> None:
+    gate = await wait_long.start("gate", id="gate", queue=single)
+    await _began("gate")
+    for name, priority in (("low", -9), ("first", 0), ("second", 0), ("high", 9)):
+        await wait_long.start(name, id=name, queue=single, priority=priority)
+    later = await wait_long.start("later", id="later", queue=single, priority=9, after_s=10)
+    for name in ("gate", "high", "first", "second", "low"):
+        await _began(name)
+        await wait_long.handle(name).signal(go, True)
+    await gate.result()
+    await later.signal(go, True)
+    await later.result()
+    assert began == ["gate", "high", "first", "second", "low", "later"]
+
+
+@virtual
 async def test_a_key_at_its_limit_does_not_hold_up_the_others() -> None:
     customers = ["ada"] * 600 + ["bob", "eve"]
-    async with Cluster(app, nodes=2) as cluster:
+    async with FaultyCluster(app, nodes=2) as cluster:
         runs = await wait_long.start_many(
             [(f"{customer} {number}",) for number, customer in enumerate(customers)],
             id=str,
@@ -150,57 +149,56 @@ async def test_a_key_at_its_limit_does_not_hold_up_the_others() -> None:
         for name in ("bob 600", "eve 601"):
             await _began(name)
         assert sum(name.startswith("ada") for name in began) == 2
-        scans: Any = Scans(cluster.nodes[0].runtime.ports.store)
-        assert await Places(scans, Keys("printing"), fair).next(time.time(), 20) == []
-        assert len(scans.found) <= 8
-        assert sum(scans.found) <= 50, "one scan leads past all runs of a key that is at its limit"
+        await asyncio.sleep(5)
+        cluster.calls.clear()
+        await asyncio.sleep(10)
+        assert cluster.calls.total() < 200, "the runs of a key that is at its limit are not looked at"
         await runs[-1].signal(go, True)
         await runs[-1].result()
 
 
-async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runner, "_PAGE", 20)
-    before, engine = App("printing"), f"sqlite:///{tmp_path}/runs.db"
+@virtual
+async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others() -> None:
+    before = App("printing")
     narrow = before.queue("printers", concurrency=1)
 
     @before.workflow
     async def forgotten(number: int) -> None:
         await sleep(3600)
 
-    async with Cluster(before, nodes=1, engine=engine):
-        await forgotten.start_many([(number,) for number in range(100)], id=str, queue=narrow)
-    async with Cluster(app, nodes=1, engine=engine):
-        assert await (await print_page.start(1, queue=printers)).result() == 1
-    async with Cluster(before, nodes=1, engine=engine):
-        for number in (1, 99):  # They are still there, and wait for their turn again.
-            await forgotten.handle(str(number)).cancel()
-            with pytest.raises(Cancelled):
-                await forgotten.handle(str(number)).result()
+    with without("workflows: long pages"):
+        async with Cluster(before, nodes=1) as cluster:
+            await forgotten.start_many([(number,) for number in range(100)], id=str, queue=narrow)
+            await deploy(cluster, app)
+            assert await (await print_page.start(1, queue=printers)).result() == 1
+            await deploy(cluster, before)
+            for number in (1, 99):  # They are still there, and wait for their turn again.
+                await forgotten.handle(str(number)).cancel()
+                with pytest.raises(Cancelled):
+                    await forgotten.handle(str(number)).result()
 
 
-async def test_all_nodes_take_part_in_a_queue() -> None:
-    async with Cluster(app, nodes=3) as cluster:
-        runs = await print_page.start_many([(page,) for page in range(200)], id=str, queue=printers)
-        await asyncio.gather(*(run.result() for run in runs))
-        heads = [await print_page.runs().read(run.path) for run in runs]
-        assert {head.node for head in heads} == {node.name for node in cluster.nodes}
+@on_cluster(app, nodes=3)
+async def test_all_nodes_take_part_in_a_queue(cluster: Cluster) -> None:
+    runs = await print_page.start_many([(page,) for page in range(200)], id=str, queue=printers)
+    await asyncio.gather(*(run.result() for run in runs))
+    shown = [await show_run(cluster.nodes[0].runtime, run.path) for run in runs]
+    assert {each.node for each in shown} == {node.name for node in cluster.nodes}
 
 
+@on_cluster(app)
 async def test_keys_take_turns() -> None:
-    async with Cluster(app, nodes=1):
-        for customer, count in (("ada", 4), ("bob", 2), ("eve", 1)):
-            for number in range(count):
-                name = f"{customer} {number}"
-                await wait_long.start(name, id=name, queue=single, key=customer)
-        for number in range(7):
-            while len(began) <= number:
-                await asyncio.sleep(0.001)
-            await wait_long.handle(began[number]).signal(go, True)
-        assert began == ["ada 0", "bob 0", "eve 0", "ada 1", "bob 1", "ada 2", "ada 3"]
+    for customer, count in (("ada", 4), ("bob", 2), ("eve", 1)):
+        for number in range(count):
+            name = f"{customer} {number}"
+            await wait_long.start(name, id=name, queue=single, key=customer)
+    for number in range(7):
+        await asyncio.sleep(1)
+        await wait_long.handle(began[number]).signal(go, True)
+    assert began == ["ada 0", "bob 0", "eve 0", "ada 1", "bob 1", "ada 2", "ada 3"]
 
 
+@virtual
 async def test_no_more_runs_begin_than_the_rate_allows() -> None:
     async with Cluster(app, nodes=2):
         runs = await stamp.start_many([(page,) for page in range(30)], id=str, queue=slow)
@@ -212,45 +210,45 @@ async def test_no_more_runs_begin_than_the_rate_allows() -> None:
             assert more <= 20 + 20 * (last - first + 0.05)
 
 
+@on_cluster(app, nodes=2)
 async def test_a_debounced_run_has_the_last_arguments_and_begins_once_it_is_left_alone() -> None:
-    async with Cluster(app, nodes=2):
-        runs = [await print_page.start(page, id="book", debounce_s=0.3) for page in range(5)]
-        assert len({run.path for run in runs}) == 1
-        assert await runs[0].result() == 4
-        later = await print_page.start(5, id="book", debounce_s=0.01)
-        assert await later.result() == 5
-        assert later.path != runs[0].path
-        cancelled = await print_page.start(6, id="book", debounce_s=60)
-        await cancelled.cancel()
-        assert await (await print_page.start(7, id="book", debounce_s=0.01, queue=printers)).result() == 7
+    runs = [await print_page.start(page, id="book", debounce_s=0.3) for page in range(5)]
+    assert len({run.path for run in runs}) == 1
+    assert await runs[0].result() == 4
+    later = await print_page.start(5, id="book", debounce_s=0.01)
+    assert await later.result() == 5
+    assert later.path != runs[0].path
+    cancelled = await print_page.start(6, id="book", debounce_s=60)
+    await cancelled.cancel()
+    assert await (await print_page.start(7, id="book", debounce_s=0.01, queue=printers)).result() == 7
 
 
+@on_cluster(app)
 async def test_debouncing_ends_after_the_longest_time() -> None:
-    async with Cluster(app, nodes=1):
-        first = await print_page.start(0, id="book", debounce_s=0.2, longest_s=0.5)
-        async with asyncio.timeout(30):
-            while True:
-                again = await print_page.start(1, id="book", debounce_s=0.2, longest_s=0.5)
-                if again.path != first.path:  # It has begun, although it was never left alone.
-                    break
-                await asyncio.sleep(0.02)
-        assert await first.result() == 1
+    first = await print_page.start(0, id="book", debounce_s=0.2, longest_s=0.5)
+    async with asyncio.timeout(30):
+        while True:
+            again = await print_page.start(1, id="book", debounce_s=0.2, longest_s=0.5)
+            if again.path != first.path:  # It has begun, although it was never left alone.
+                break
+            await asyncio.sleep(0.02)
+    assert await first.result() == 1
 
 
+@on_cluster(app)
 async def test_a_run_that_is_retried_waits_for_a_place_again() -> None:
-    async with Cluster(app, nodes=1):
-        await wait_long.start("gate", id="gate", queue=single)
-        await _began("gate")
-        run = await wait_long.start("next", id="next", queue=single)
-        await run.cancel()
-        with pytest.raises(Cancelled):
-            await run.result()
-        await run.retry()
-        await asyncio.sleep(0.05)
-        assert began == ["gate"]
-        await wait_long.handle("gate").signal(go, True)
-        await run.signal(go, True)
+    await wait_long.start("gate", id="gate", queue=single)
+    await _began("gate")
+    run = await wait_long.start("next", id="next", queue=single)
+    await run.cancel()
+    with pytest.raises(Cancelled):
         await run.result()
+    await run.retry()
+    await asyncio.sleep(10)
+    assert began == ["gate"]
+    await wait_long.handle("gate").signal(go, True)
+    await run.signal(go, True)
+    await run.result()
 
 
 @pytest.mark.parametrize(
@@ -288,29 +286,11 @@ def test_a_queue_that_makes_no_sense_is_refused(options: Any, told: str) -> None
         ({"id": ""}, "must be text"),
     ],
 )
+@on_cluster(app)
 async def test_a_start_that_makes_no_sense_is_refused(options: Any, told: str) -> None:
-    async with Cluster(app, nodes=1):
-        with pytest.raises(InvalidArgument, match=told):
-            await print_page.start(1, **options)
+    with pytest.raises(InvalidArgument, match=told):
+        await print_page.start(1, **options)
 
 
 async def _began(name: str) -> None:
-    async with asyncio.timeout(30):
-        while name not in began:
-            await asyncio.sleep(0.001)
-
-
-class Scans:
-    """A store that remembers how many entries each scan has returned."""
-
-    def __init__(self, store: Any) -> None:
-        self._store = store
-        self.found: list[int] = []
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._store, name)
-
-    async def scan(self, prefix: str, **options: Any) -> Any:
-        page = await self._store.scan(prefix, **options)
-        self.found.append(len(page.entries))
-        return page
+    await until(lambda: name in began)

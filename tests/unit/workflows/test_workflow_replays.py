@@ -12,12 +12,13 @@ from typing import Any
 
 import msgspec
 import pytest
+from simulation.topics.virtual import simulate
 
 from coterie import App, EncryptionKeys, gather, now, patched, sleep, step, wait_for
 from coterie.errors import CorruptData, InvalidArgument
+from coterie.gateway.admin.workflows import runs_of
 from coterie.testing import Cluster, replay_workflows
 from coterie.testing.replays import RecordedRuns, record_run
-from coterie.work.workflows import Signal
 
 Body = Callable[..., Any]
 
@@ -57,31 +58,36 @@ async def thank(name: str) -> None:
     done.append(f"thank {name}")
 
 
-approved = Signal("approved", bool)
+approved = App("shop").signal("approved", bool)
 
 
 def program(body: Body, **options: Any) -> App:
     app = App("shop")
     app.error(Declined)
-    app.declare("signal", approved)
+    app.signal("approved", bool)
     app.workflow(name="checkout", **options)(body)
     return app
 
 
-async def recorded(folder: Path, app: App, *runs: tuple[Any, ...]) -> Path:
+def recorded(folder: Path, app: App, *runs: tuple[Any, ...]) -> Path:
     """Run workflows until they end or wait for a signal, and return the file with what they did."""
+
+    async def record() -> RecordedRuns:
+        async with Cluster(app, nodes=1) as cluster:
+            checkout, runtime = app.workflows["checkout"], cluster.nodes[0].runtime
+            handles = [await checkout.start(*given, id=str(number)) for number, given in enumerate(runs)]
+            await asyncio.sleep(1)
+            found = [await record_run(runs_of(runtime), handle.path) for handle in handles]
+            return RecordedRuns(app=app.name, runs=tuple(found))
+
     file = folder / "runs.json"
-    async with Cluster(app, nodes=1):
-        checkout = app.workflows["checkout"]
-        handles = [await checkout.start(*given, id=str(number)) for number, given in enumerate(runs)]
-        runner = checkout.runs()
-        for handle in handles:
-            while not (head := await runner.read(handle.path)).has_ended and not head.signals:
-                await asyncio.sleep(0.002)
-        found = [await record_run(runner, handle.path) for handle in handles]
-        file.write_text(RecordedRuns(app=app.name, runs=tuple(found)).to_json())
+    file.write_text(simulate(record).to_json())
     done.clear()
     return file
+
+
+def replay(app: App, file: Path) -> None:
+    asyncio.run(replay_workflows(app, file))
 
 
 async def checkout(sku: str, cents: int) -> str:
@@ -98,8 +104,8 @@ RUNS = ("tea", 5), ("cup", 500), ("pot", 7)
 """One that is done, one that has failed, and one that waits for a signal."""
 
 
-async def test_runs_fit_to_the_code_that_made_them_and_nothing_is_done_again(tmp_path: Path) -> None:
-    file = await recorded(tmp_path, program(checkout), *RUNS)
+def test_runs_fit_to_the_code_that_made_them_and_nothing_is_done_again(tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(checkout), *RUNS)
     runs = msgspec.json.decode(file.read_bytes())["runs"]
     assert [(run["run"], run["status"], len(run["steps"])) for run in runs] == [
         ("checkout/0", "done", 5),
@@ -108,7 +114,7 @@ async def test_runs_fit_to_the_code_that_made_them_and_nothing_is_done_again(tmp
     ]
     assert runs[0]["arguments"] == {"sku": "tea", "cents": 5}
     assert runs[1]["steps"][2]["error"]["message"] == "too much"
-    await replay_workflows(program(checkout), file)
+    replay(program(checkout), file)
     assert done == []
 
 
@@ -188,13 +194,13 @@ async def another_type(sku: str, cents: int) -> None:
         (another_type, "checkout/0: the result of step 2, 'charge', no longer fits its type"),
     ],
 )
-async def test_what_the_code_may_not_change(body: Body, says: str, tmp_path: Path) -> None:
-    file = await recorded(tmp_path, program(checkout), *RUNS)
+def test_what_the_code_may_not_change(body: Body, says: str, tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(checkout), *RUNS)
     if not says:
-        await replay_workflows(program(body), file)
+        replay(program(body), file)
         return
     with pytest.raises(AssertionError, match=says):
-        await replay_workflows(program(body), file)
+        replay(program(body), file)
     assert done == []
 
 
@@ -204,22 +210,22 @@ async def polite(sku: str, cents: int) -> None:
     await step(reserve, sku)
 
 
-async def test_versions_and_patches_that_are_gone(tmp_path: Path) -> None:
-    file = await recorded(tmp_path, program(polite, patches=("polite",)), ("tea", 5))
-    await replay_workflows(program(polite, patches=("polite", "later")), file)
+def test_versions_and_patches_that_are_gone(tmp_path: Path) -> None:
+    file = recorded(tmp_path, program(polite, patches=("polite",)), ("tea", 5))
+    replay(program(polite, patches=("polite", "later")), file)
     with pytest.raises(AssertionError, match="it began with the patches polite, and not all are known here"):
-        await replay_workflows(program(polite), file)
+        replay(program(polite), file)
     with pytest.raises(AssertionError, match="does not declare checkout version 1 any more"):
-        await replay_workflows(program(polite, version=2), file)
+        replay(program(polite, version=2), file)
 
 
-async def test_encrypted_values_stay_encrypted_in_the_file(tmp_path: Path) -> None:
+def test_encrypted_values_stay_encrypted_in_the_file(tmp_path: Path) -> None:
     keys = EncryptionKeys("k" * 32)
-    file = await recorded(tmp_path, program(checkout, encrypt=keys), ("secret tea", 5))
+    file = recorded(tmp_path, program(checkout, encrypt=keys), ("secret tea", 5))
     assert "secret tea" not in file.read_text()
-    await replay_workflows(program(checkout, encrypt=keys), file)
+    replay(program(checkout, encrypt=keys), file)
     with pytest.raises(CorruptData, match="with a key that this program does not have"):
-        await replay_workflows(program(checkout, encrypt=EncryptionKeys("n" * 32)), file)
+        replay(program(checkout, encrypt=EncryptionKeys("n" * 32)), file)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +237,7 @@ async def test_encrypted_values_stay_encrypted_in_the_file(tmp_path: Path) -> No
         ('{"coterie_runs": 1, "app": "shop", "runs": []}', "has no runs, so it proves nothing"),
     ],
 )
-async def test_a_file_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:
+def test_a_file_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:
     (tmp_path / "runs.json").write_text(text)
     with pytest.raises(InvalidArgument, match=says):
-        await replay_workflows(program(checkout), tmp_path / "runs.json")
+        replay(program(checkout), tmp_path / "runs.json")

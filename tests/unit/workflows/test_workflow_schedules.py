@@ -6,9 +6,11 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from simulation.topics.virtual import on_cluster, until, virtual
 
 from coterie import App, step
 from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
 
 app = App("reports")
@@ -34,7 +36,7 @@ async def report(tick: datetime) -> None:
 async def tidy() -> None: ...
 
 
-often = app.every(0.1)(report)
+often = app.every(1)(report)
 daily = app.cron("0 3 * * *", tz="Europe/Berlin", name="daily")(report)
 hourly = app.cron("@hourly")(tidy)
 
@@ -43,60 +45,55 @@ hourly = app.cron("@hourly")(tidy)
 async def plain() -> None: ...
 
 
-async def test_each_tick_has_one_run_whichever_node_dies() -> None:
-    async with Cluster(app, nodes=3) as cluster:
-        while len(written) < 5:
-            await asyncio.sleep(0.01)
-        await cluster.kill(0)
-        count = len(written)
-        while len(written) < count + 5:
-            await asyncio.sleep(0.01)
-        history = await often.history()
-        assert len(set(written)) == len(written)
-        assert {run.status for run in history} <= {"done", "running", "skipped", "missed"}
-        time = written[0].isoformat().replace("+00:00", "Z")
-        assert (await report.runs().read(report.handle(time).path)).queue == "printer"
+@on_cluster(app, nodes=3)
+async def test_each_tick_has_one_run_whichever_node_dies(cluster: Cluster) -> None:
+    await until(lambda: len(written) >= 5)
+    await cluster.kill(0)
+    count = len(written)
+    await until(lambda: len(written) >= count + 5)
+    history = await often.history()
+    assert len(set(written)) == len(written)
+    assert {run.status for run in history} <= {"done", "running", "skipped", "missed"}
+    time = written[0].isoformat().replace("+00:00", "Z")
+    assert (await show_run(cluster.nodes[0].runtime, report.handle(time).path)).queue == "printer"
 
 
-async def test_a_schedule_stays_paused_until_it_is_resumed() -> None:
-    async with Cluster(app, nodes=2) as cluster:
-        while len(written) < 2:
-            await asyncio.sleep(0.01)
-        await often.pause()
-        await often.pause()
-        await asyncio.sleep(0.2)
-        count = len(written)
-        await cluster.kill(0)
-        await cluster.add()
-        await asyncio.sleep(0.5)
-        assert len(written) == count
-        resumed = datetime.now(UTC)
-        await often.resume()
-        while len(written) < count + 2:
-            await asyncio.sleep(0.01)
-        assert written[count] >= resumed - timedelta(seconds=0.01), "the ticks of the pause are over"
+@on_cluster(app, nodes=2)
+async def test_a_schedule_stays_paused_until_it_is_resumed(cluster: Cluster) -> None:
+    await until(lambda: len(written) >= 2)
+    await often.pause()
+    await often.pause()
+    await asyncio.sleep(2)
+    count = len(written)
+    await cluster.kill(0)
+    await cluster.add()
+    await asyncio.sleep(5)
+    assert len(written) == count
+    resumed = datetime.now(UTC)
+    await often.resume()
+    await until(lambda: len(written) >= count + 2)
+    assert written[count] >= resumed - timedelta(seconds=0.01), "the ticks of the pause are over"
 
 
+@virtual
 async def test_the_runs_of_past_ticks_are_started_if_they_are_missing() -> None:
-    until = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
+    midnight = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
     async with Cluster(app, nodes=2):
         await often.pause()
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(2)
         written.clear()
-        assert await daily.backfill(until - timedelta(days=5), until) == 5
-        assert await daily.backfill(until - timedelta(days=7), until) == 7
-        async with asyncio.timeout(30):
-            while len(written) < 7:
-                await asyncio.sleep(0.01)
-        await asyncio.sleep(0.1)
+        assert await daily.backfill(midnight - timedelta(days=5), midnight) == 5
+        assert await daily.backfill(midnight - timedelta(days=7), midnight) == 7
+        await until(lambda: len(written) >= 7)
+        await asyncio.sleep(2)
         assert len(set(written)) == len(written) == 7
         assert {time.astimezone().minute for time in written} == {0}
-        assert await hourly.backfill(until - timedelta(hours=2), until) == 2
+        assert await hourly.backfill(midnight - timedelta(hours=2), midnight) == 2
         for job, since, last, told in (
-            (plain, until - timedelta(days=1), until, "runs a function"),
-            (daily, until.replace(tzinfo=None), until, "time zone"),
-            (daily, until, datetime.now(UTC) + timedelta(days=2), "past time"),
-            (often, until - timedelta(days=1), until, "more than 10,000"),
+            (plain, midnight - timedelta(days=1), midnight, "runs a function"),
+            (daily, midnight.replace(tzinfo=None), midnight, "time zone"),
+            (daily, midnight, datetime.now(UTC) + timedelta(days=2), "past time"),
+            (often, midnight - timedelta(days=1), midnight, "more than 10,000"),
         ):
             with pytest.raises(InvalidArgument, match=told):
                 await job.backfill(since, last)

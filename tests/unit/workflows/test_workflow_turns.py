@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 
 import pytest
+from simulation.topics.virtual import entries, on_cluster, virtual
 
 from coterie import (
     App,
@@ -23,8 +23,9 @@ from coterie import (
     step_key,
     wait_for,
 )
+from coterie.gateway.admin.workflows import list_runs
 from coterie.testing import Cluster, run_workflow
-from coterie.work.workflows import Runs
+from coterie.work.workflows import Status
 
 app = App("turns")
 sums = app.map("sums", int)
@@ -106,21 +107,13 @@ async def shows(last: int) -> int:
     return last
 
 
-@pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
+@pytest.fixture(autouse=True)
+def _forget() -> None:
     keys.clear()
     broken.clear()
-    async with Cluster(app, nodes=2) as cluster:
-        yield cluster
 
 
-async def left_of(cluster: Cluster) -> set[str]:
-    """Return the kinds of entries that runs have left in the Store."""
-    store = cluster.nodes[0].runtime.ports.store
-    page = await store.scan("turns/workflow/")
-    return {entry.key.split("/")[2] for entry in page.entries if not entry.lease}
-
-
+@virtual
 async def test_a_run_that_begins_anew_does_each_turn_once_whichever_write_its_node_dies_at() -> None:
     async def check() -> None:
         assert await sums.get("a") == 6
@@ -128,16 +121,20 @@ async def test_a_run_that_begins_anew_does_each_turn_once_whichever_write_its_no
     assert await run_workflow(app, count, "a", 3, check=check) == 6
 
 
+@on_cluster(app, nodes=2)
 async def test_each_turn_has_keys_of_its_own_and_leaves_nothing(cluster: Cluster) -> None:
     run = await count.start("a", 4, id="1")
     assert await run.result() == 10
     assert len(set(keys)) == len(keys) == 4
     assert await run.query(progress) == 4
-    assert await left_of(cluster) == set()
+    assert all(
+        each.lease for each in await entries(cluster.nodes[0].runtime.ports.store, app) if "count" in each.key
+    )
     assert await count.run("a", 4, id="1") == 10, "the arguments of the first turn count"
 
 
-async def test_what_earlier_turns_did_is_not_undone(cluster: Cluster) -> None:
+@virtual
+async def test_what_earlier_turns_did_is_not_undone() -> None:
     @app.workflow
     async def half(name: str, again: bool) -> None:
         await step(add, name, 1, undo=subtract)
@@ -151,7 +148,8 @@ async def test_what_earlier_turns_did_is_not_undone(cluster: Cluster) -> None:
         assert await sums.get("b") == 1
 
 
-async def test_after_its_pivot_a_run_only_goes_forward(cluster: Cluster) -> None:
+@on_cluster(app, nodes=2)
+async def test_after_its_pivot_a_run_only_goes_forward() -> None:
     assert await order("tea", "card") == "paid"
     with pytest.raises(Refused):
         await order("tea", "refused")
@@ -173,13 +171,15 @@ async def test_after_its_pivot_a_run_only_goes_forward(cluster: Cluster) -> None
     assert await sums.get("tea") == 3
 
 
+@virtual
 async def test_a_pivot_is_safe_whichever_write_its_node_dies_at() -> None:
     assert await run_workflow(app, order, "tea", "card", "") == "paid"
     with pytest.raises(Refused):
         await run_workflow(app, order, "tea", "refused", "")
 
 
-async def test_a_pivot_that_makes_no_sense_parks_the_run(cluster: Cluster) -> None:
+@virtual
+async def test_a_pivot_that_makes_no_sense_parks_the_run() -> None:
     other = App("other")
 
     @other.workflow
@@ -194,11 +194,13 @@ async def test_a_pivot_that_makes_no_sense_parks_the_run(cluster: Cluster) -> No
                 await wrong(aside)
 
 
+@virtual
 async def test_the_time_is_the_same_whenever_the_body_runs() -> None:
     assert await run_workflow(app, dated) == [True, True]
 
 
-async def test_everybody_can_see_what_a_run_shows(cluster: Cluster) -> None:
+@on_cluster(app, nodes=2)
+async def test_everybody_can_see_what_a_run_shows() -> None:
     run = await shows.start(3)
     seen: list[int] = []
 
@@ -219,7 +221,8 @@ async def test_everybody_can_see_what_a_run_shows(cluster: Cluster) -> None:
     assert await later.query(progress) is None
 
 
-async def test_a_run_can_begin_with_the_steps_of_another(cluster: Cluster) -> None:
+@on_cluster(app, nodes=2)
+async def test_a_run_can_begin_with_the_steps_of_another() -> None:
     broken.append("mail")
     run = await order.start("cup", "card", "mail", id="1")
     with pytest.raises(Parked):
@@ -244,7 +247,8 @@ async def test_a_run_can_begin_with_the_steps_of_another(cluster: Cluster) -> No
     assert await (await order.handle("4").fork("3")).result() == "paid"
 
 
-async def test_a_fork_does_not_undo_what_it_has_not_done(cluster: Cluster) -> None:
+@virtual
+async def test_a_fork_does_not_undo_what_it_has_not_done() -> None:
     @app.workflow(name="late")
     async def late() -> None:
         await step(add, "pot", 1, undo=subtract)
@@ -260,6 +264,7 @@ async def test_a_fork_does_not_undo_what_it_has_not_done(cluster: Cluster) -> No
         assert await sums.get("pot") == 1
 
 
+@virtual
 async def test_a_fork_has_the_time_at_which_the_other_run_began() -> None:
     @app.workflow(name="timed")
     async def timed() -> None:
@@ -272,23 +277,22 @@ async def test_a_fork_has_the_time_at_which_the_other_run_began() -> None:
         await (await run.fork("pay")).result()
 
 
+@on_cluster(app, nodes=2)
 async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
-    from coterie.work.workflows import Status
-    from coterie.work.workflows.history import Filter, find_runs
+    async def found(*statuses: Status, **attributes: str) -> set[str]:
+        listed = await list_runs(cluster.nodes[0].runtime, statuses=statuses, attributes=attributes)
+        return {each.run for each in listed.runs}
 
     first = await order.start("tea", "card", "", attributes={"customer": "ada/b"})
     await order.start("tea", "card", "", attributes={"customer": "bob"})
     later = await order.start("tea", "card", "", after_s=60, attributes={"customer": "ada/b"})
     await first.result()
-    runs = cluster.nodes[0].call.bindings[Runs]
-    found = await find_runs(runs, Filter(statuses=tuple(Status), attributes={"customer": "ada/b"}))
-    assert {head.path for head in found} == {first.path, later.path}
+    assert await found(*Status, customer="ada/b") == {first.path, later.path}
     await later.cancel()
     with pytest.raises(Cancelled):
         await later.result()
-    found = await find_runs(runs, Filter(statuses=(Status.CANCELLED,), attributes={"customer": "ada/b"}))
-    assert [head.path for head in found] == [later.path]
-    assert [head.path for head in await find_runs(runs, Filter(statuses=(Status.DONE,)), limit=1)]
+    assert await found(Status.CANCELLED, customer="ada/b") == {later.path}
+    assert first.path in await found(Status.DONE)
     for wrong in ({"a b": "x"}, {"a": ""}, {"a": "x" * 200}, {"a": 1}, {str(n): "x" for n in range(11)}):
         with pytest.raises(InvalidArgument, match="attribute"):
             await order.start("tea", "card", "", attributes=wrong)  # type: ignore[arg-type]

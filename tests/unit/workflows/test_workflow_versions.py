@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
+from simulation.topics.virtual import deploy, virtual
 
 from coterie import App, Parked, patched, step, wait_for
-from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.errors import InvalidConfiguration
+from coterie.gateway.admin.workflows import show_run
 from coterie.testing import Cluster
-from coterie.work.workflows import Workflow
 
 
 @dataclass
@@ -22,35 +21,51 @@ class Order:
     count: int = 1
 
 
+@dataclass
+class Noted(Order):
+    note: str = ""
+
+
 async def checkout(order: Order, gift: bool = False) -> None: ...
+async def without_gift(order: Order) -> None: ...
+async def with_a_note(order: Noted) -> None: ...
+async def with_a_tip(order: Order, tip: int) -> None: ...
+async def without_order(gift: bool) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("other", "arguments", "says"),
     [
-        ({"order": {"sku": "tea"}}, None),
-        ({"order": {"sku": "tea", "count": 2}, "gift": True}, None),
-        ({"order": {"sku": "tea", "note": "x"}}, "have a field 'note', which is not known here"),
-        ({"order": {"sku": "tea"}, "tip": 1}, "unknown field `tip`"),
-        ({"gift": True}, "missing required field `order`"),
+        (without_gift, (Order("tea"),), None),
+        (checkout, (Order("tea", 2), True), None),
+        (with_a_note, (Noted("tea", note="x"),), "have a field 'note', which is not known here"),
+        (with_a_tip, (Order("tea"), 1), "unknown field `tip`"),
+        (without_order, (True,), "missing required field `order`"),
     ],
 )
-def test_a_version_knows_whether_it_can_go_on_with_a_run(arguments: Any, says: str | None) -> None:
-    workflow: Workflow[..., None] = Workflow("checkout", checkout)
-    if says is None:
-        workflow.check(msgspec.msgpack.encode(arguments))
-        return
-    with pytest.raises(InvalidArgument, match=says):
-        workflow.check(msgspec.msgpack.encode(arguments))
+@virtual
+async def test_a_version_knows_whether_it_can_continue_a_run(
+    other: Any, arguments: tuple[Any, ...], says: str | None
+) -> None:
+    theirs, ours = App("shop"), App("shop")
+    ours.workflow(checkout)
+    workflow = theirs.workflow(name="checkout")(other)
+    async with Cluster(theirs, nodes=1) as cluster:
+        run = await workflow.start(*arguments, after_s=5)
+        await deploy(cluster, ours)
+        await asyncio.sleep(20)
+        shown = await show_run(cluster.nodes[0].runtime, run.path)
+    assert shown.status == ("due" if says else "done")
+    assert says in shown.problem if says else shown.problem is None
 
 
 async def say(word: str) -> str:
     return word
 
 
-async def test_a_run_stays_with_its_version_and_its_patches(tmp_path: Path) -> None:
+@virtual
+async def test_a_run_stays_with_its_version_and_its_patches() -> None:
     """One program after the other on the same data, as in an upgrade."""
-    engine = f"sqlite:///{tmp_path}/upgraded.db"
     old, new = App("upgraded"), App("upgraded")
     go_on = old.signal("go_on", bool)
     new.signal("go_on", bool)
@@ -79,12 +94,12 @@ async def test_a_run_stays_with_its_version_and_its_patches(tmp_path: Path) -> N
         await wait_for(go_on)
         return await step(say, "please") if patched("polite") else await step(say, "old")
 
-    async with Cluster(old, nodes=1, engine=engine):
+    async with Cluster(old, nodes=1) as cluster:
         await old_greet.start(id="1")
         await old_part.start(id="1")
-        while {(await old_greet.runs().read(f"{name}/1")).status for name in ("greet", "part")} != {"due"}:
-            await asyncio.sleep(0.005)
-    async with Cluster(new, nodes=1, engine=engine):
+        await asyncio.sleep(1)
+
+        await deploy(cluster, new)
         runs = [await greet_again.start(id=id_) for id_ in "12"] + [
             await new_part.start(id=id_) for id_ in "12"
         ]
@@ -92,14 +107,16 @@ async def test_a_run_stays_with_its_version_and_its_patches(tmp_path: Path) -> N
             await run.signal(go_on, True)
         assert [await run.result() for run in runs] == ["old", "new", "old", "please"]
         waits = await new_part.start(id="3")
-        while (await new_part.runs().read(waits.path)).status != "due":
-            await asyncio.sleep(0.005)
-    async with Cluster(old, nodes=1, engine=engine):
+        await asyncio.sleep(1)
+
+        await deploy(cluster, old)
         await old_part.handle("3").signal(go_on, True)
-        await asyncio.sleep(0.1)
-        assert (await old_part.runs().read(waits.path)).status == "due", "the old version leaves it alone"
+        await asyncio.sleep(20)
+        shown = await show_run(cluster.nodes[0].runtime, waits.path)
+        assert shown.status == "due", "the old version leaves it alone"
 
 
+@virtual
 async def test_versions_and_patches_that_make_no_sense_are_refused() -> None:
     app = App("sense")
     with pytest.raises(InvalidConfiguration, match="between 1 and 1,000,000, not 0"):

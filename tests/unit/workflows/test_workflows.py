@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from simulation.topics.virtual import on_cluster, until, virtual
 
 from coterie import (
     App,
     Cancelled,
     Conflict,
+    Handle,
     InvalidArgument,
     KeyReused,
     NotFound,
@@ -31,8 +33,8 @@ from coterie import (
     wait_for,
 )
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, Outcome
+from coterie.gateway.admin.workflows import RunDetail, show_run
 from coterie.testing import Cluster
-from coterie.work.workflows.history import read_run
 
 app = App("shop")
 stock = app.map("stock", int)
@@ -82,8 +84,7 @@ async def fail(word: str) -> None:
 
 async def wait(word: str) -> str:
     told.append(f"wait {word}")
-    while not go_on:
-        await asyncio.sleep(0.001)
+    await until(lambda: go_on)
     return word
 
 
@@ -99,13 +100,12 @@ async def parent(sku: str) -> str:
 
 
 @pytest.fixture(autouse=True)
-async def cluster() -> AsyncIterator[Cluster]:
+def _forget() -> None:
     told.clear()
     go_on.clear()
-    async with Cluster(app, nodes=2) as cluster:
-        yield cluster
 
 
+@on_cluster(app, nodes=2)
 async def test_a_run_has_one_result_for_each_id() -> None:
     assert await checkout.run("tea", 2, id="1") == "2 tea"
     assert await checkout.run("tea", 2, id="1") == "2 tea"
@@ -120,6 +120,7 @@ async def test_a_run_has_one_result_for_each_id() -> None:
     assert await stock.get("cup") == 9
 
 
+@on_cluster(app, nodes=2)
 async def test_a_declared_error_ends_the_run_and_undoes_only_what_happened() -> None:
     with pytest.raises(Declined, match="too much"):
         await checkout.run("tea", 6)
@@ -132,6 +133,7 @@ async def test_a_declared_error_ends_the_run_and_undoes_only_what_happened() -> 
     assert await stock.get("tea") == 10, "a transaction that has failed is not undone"
 
 
+@virtual
 async def test_undoing_goes_backwards() -> None:
     async def undo(word: str) -> None:
         told.append(f"undo {word}")
@@ -152,6 +154,7 @@ async def test_undoing_goes_backwards() -> None:
     ]
 
 
+@on_cluster(app, nodes=2)
 async def test_a_child_runs_once_for_its_parent() -> None:
     assert await parent("tea") == "2 tea"
     assert await stock.get("tea") == 8
@@ -171,6 +174,7 @@ async def guardian() -> None:
     await step(child, "child")
 
 
+@on_cluster(app, nodes=2)
 async def test_a_child_is_parked_and_cancelled_with_its_parent() -> None:
     run = await guardian.start()
     with pytest.raises(Parked, match=r"the run child/.* is parked: .*KeyError.* Resume that run"):
@@ -183,8 +187,7 @@ async def test_a_child_is_parked_and_cancelled_with_its_parent() -> None:
     assert told == ["parent", "child", "child", "parent"]
     told.clear()
     run = await guardian.start()
-    while "child" not in told:
-        await asyncio.sleep(0.001)
+    await until(lambda: "child" in told)
     await run.cancel()
     with pytest.raises(Cancelled):
         await run.result()
@@ -206,6 +209,7 @@ async def unlucky_parent() -> None:
     await step(unlucky)
 
 
+@on_cluster(app, nodes=2)
 async def test_a_child_ends_before_the_step_that_waits_for_it() -> None:
     go_on.append(True)
     with pytest.raises(DeadlineExceeded):
@@ -217,12 +221,13 @@ async def test_a_child_ends_before_the_step_that_waits_for_it() -> None:
     assert told == ["fail x"] * 3, "its error is not worth another attempt"
 
 
+@on_cluster(app, nodes=2)
 async def test_a_run_can_begin_later() -> None:
     began = asyncio.get_running_loop().time()
-    later = await checkout.start("tea", 1, id="later", after_s=0.2)
-    then = await checkout.start("tea", 1, at=datetime.now(UTC) + timedelta(seconds=0.2))
+    later = await checkout.start("tea", 1, id="later", after_s=20)
+    then = await checkout.start("tea", 1, at=datetime.now(UTC) + timedelta(seconds=20))
     assert [await later.result(), await then.result()] == ["1 tea", "1 tea"]
-    assert asyncio.get_running_loop().time() - began >= 0.2
+    assert asyncio.get_running_loop().time() - began >= 20
     with pytest.raises(InvalidArgument, match="time zone"):
         await checkout.start("tea", 1, at=datetime(2030, 1, 1))  # noqa: DTZ001
     with pytest.raises(InvalidArgument, match="after_s"):
@@ -242,10 +247,14 @@ class declared:  # noqa: N801
         await self.cluster.__aenter__()
         return self.workflow
 
+    async def show(self, run: Handle[Any]) -> RunDetail:
+        return await show_run(self.cluster.nodes[0].runtime, run.path)
+
     async def __aexit__(self, *error: Any) -> None:
         await self.cluster.__aexit__(*error)
 
 
+@virtual
 async def test_a_step_is_tried_again_and_its_timeout_counts_as_unknown() -> None:
     async def shaky() -> int:
         told.append("shaky")
@@ -268,6 +277,7 @@ async def test_a_step_is_tried_again_and_its_timeout_counts_as_unknown() -> None
         assert await workflow.run() == Outcome.UNKNOWN
 
 
+@virtual
 async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -302,6 +312,7 @@ async def test_a_step_without_an_answer_is_worth_a_warning_only_if_that_lasts(
         (lambda: a_bug(), "raised KeyError"),  # noqa: PLW0108 - as well
     ],
 )
+@virtual
 async def test_a_mistake_in_a_body_parks_the_run(mistake: Callable[[], Awaitable[Any]], said: str) -> None:
     async def body() -> None:
         await step(tell, "before", undo=tell)
@@ -338,6 +349,7 @@ async def wrong_type() -> int:
     return "text"  # type: ignore[return-value]
 
 
+@virtual
 async def test_a_step_that_is_not_awaited_is_named() -> None:
     async def body() -> None:
         step(tell, "never")  # type: ignore[unused-coroutine]
@@ -347,6 +359,7 @@ async def test_a_step_that_is_not_awaited_is_named() -> None:
             await workflow.run()
 
 
+@virtual
 async def test_a_parked_run_goes_on_with_the_step_at_which_it_stopped() -> None:
     mended: list[bool] = []
 
@@ -366,6 +379,7 @@ async def test_a_parked_run_goes_on_with_the_step_at_which_it_stopped() -> None:
         assert told == ["once"]
 
 
+@virtual
 async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> None:
     words = iter(("first", "second"))
 
@@ -382,17 +396,15 @@ async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> N
             await run.result()
 
 
+@virtual
 async def test_an_owner_whose_run_was_cancelled_writes_nothing_more() -> None:
-    """The mutant of this test is a run without a check of its head."""
-
     async def body() -> None:
         await step(wait, "a", undo=tell)
         await step(reserve, "tea", 1)
 
     async with declared(body) as workflow:
         run = await workflow.start()
-        while not told:
-            await asyncio.sleep(0.001)
+        await until(lambda: told)
         await run.cancel()
         with pytest.raises(Cancelled):
             await run.result()
@@ -403,6 +415,7 @@ async def test_an_owner_whose_run_was_cancelled_writes_nothing_more() -> None:
             await run.result()
 
 
+@virtual
 async def test_a_waiter_that_leaves_changes_nothing() -> None:
     async def body() -> str:
         return await step(wait, "a")
@@ -418,6 +431,7 @@ async def test_a_waiter_that_leaves_changes_nothing() -> None:
         assert await run.result() == "a"
 
 
+@virtual
 async def test_a_run_takes_each_signal_once_and_in_order() -> None:
     async def body() -> list[int | None]:
         early = [await wait_for(number), await wait_for(number)]
@@ -447,6 +461,7 @@ async def test_a_run_takes_each_signal_once_and_in_order() -> None:
             await later.signal(number, 1)
 
 
+@virtual
 async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
     async def decline() -> None:
         raise Declined("no")
@@ -464,8 +479,7 @@ async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
     number = place.app.signal("number", int)
     async with place as workflow:
         run = await workflow.start(id="1")
-        while (await workflow.runs().read(run.path)).status != "due":
-            await asyncio.sleep(0.002)
+        await asyncio.sleep(1)
         await run.cancel()
         with pytest.raises(Cancelled):
             await run.result()
@@ -473,6 +487,7 @@ async def test_what_follows_a_gather_that_has_failed_is_undone_too() -> None:
 
 
 @pytest.mark.parametrize("waits", [wait_for, lambda _: sleep(60)])
+@virtual
 async def test_a_step_goes_on_while_the_run_waits_beside_it(waits: Callable[[Any], Any]) -> None:
     async def body() -> None:
         await gather(waits(number), step(wait, "beside"))
@@ -481,17 +496,16 @@ async def test_a_step_goes_on_while_the_run_waits_beside_it(waits: Callable[[Any
     number = place.app.signal("number", int)
     async with place as workflow:
         run = await workflow.start(id="1")
-        while not told:
-            await asyncio.sleep(0.002)
-        await asyncio.sleep(0.05)
-        assert (await workflow.runs().read(run.path)).status == "running"
+        await until(lambda: told)
+        await asyncio.sleep(5)
+        assert (await place.show(run)).status == "running"
         go_on.append(True)
-        await asyncio.sleep(0.05)
-        records = (await read_run(workflow.runs(), run.path))[1]
-        assert "wait" in {record.name for record in records.values()}
+        await asyncio.sleep(5)
+        assert ("wait", "done") in {(each.step, each.state) for each in (await place.show(run)).steps}
     assert told == ["wait beside"]
 
 
+@virtual
 async def test_the_first_error_of_a_gather_counts_when_all_branches_have_ended() -> None:
     async def refuse(word: str, after_s: float) -> None:
         await asyncio.sleep(after_s)
@@ -515,7 +529,8 @@ async def test_the_first_error_of_a_gather_counts_when_all_branches_have_ended()
             await workflow.run(True)
 
 
-async def test_a_run_goes_on_when_its_node_dies_or_drains(cluster: Cluster) -> None:
+@virtual
+async def test_a_run_goes_on_when_its_node_dies_or_drains() -> None:
     async def body() -> str:
         await step(tell, "once")
         return await step(wait, "a")
@@ -523,23 +538,18 @@ async def test_a_run_goes_on_when_its_node_dies_or_drains(cluster: Cluster) -> N
     place = declared(body)
     async with place as workflow:
         run = await workflow.start()
-        while len(told) < 2:
-            await asyncio.sleep(0.001)
+        await until(lambda: len(told) >= 2)
         await place.cluster.kill(0)
-        while len(told) < 3:
-            await asyncio.sleep(0.001)
+        await until(lambda: len(told) >= 3)
         await place.cluster.add()
-        draining = place.cluster.nodes.pop(0)
-        await draining.drain(0.05)
-        await draining.close()
-        place.cluster._lead()
-        while len(told) < 4:
-            await asyncio.sleep(0.001)
+        await place.cluster.stop(0)
+        await until(lambda: len(told) >= 4)
         go_on.append(True)
         assert await run.result() == "a"
         assert told == ["once", "wait a", "wait a", "wait a"]
 
 
+@on_cluster(app, nodes=2)
 async def test_what_cannot_be_declared_or_used_is_refused() -> None:
     other = App("other")
 
