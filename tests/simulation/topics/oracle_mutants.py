@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from mutation import mutate
+from safeguards import switch_off
 
-from coterie.events.checkpoints import Checkpoint
-from coterie.events.progress import Progress
-from coterie.events.publishing import Publisher
-from coterie.kernel.partitions.groups import Ownership
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 
@@ -18,35 +14,19 @@ class Mutant(NamedTuple):
     anomaly: str
     """What the simulator must report."""
     faults: tuple[str, ...]
-    function: Any
-    old: str
-    new: str
 
 
 MUTANTS = {
-    "the cursor passes open events": Mutant(
-        "lost", ("scale", "kill"), Progress.cursor, "tuple(offsets)", "()"
-    ),
-    "publish hides errors": Mutant("lost", ("engine",), Publisher._append_all, "    raise\n", "    pass\n"),
-    "keys do not queue": Mutant("wrong-order", (), Progress.add, "self._by_key", "False"),
-    "a new owner ignores commits": Mutant(
-        "repeated-effect", ("crash",), Checkpoint._handled, '"/" not in key[start:]', "False"
-    ),
-    "relayed duplicates count": Mutant(
-        "repeated-effect", ("engine",), Progress._screen, "0 < number <= last", "False"
-    ),
-    "no fence": Mutant(
-        "zombie",
-        ("pause", "partition"),
-        vars(Ownership)["checks"].fget,
-        "(Check(self.key, self.version),)",
-        "()",
-    ),
+    "events: open events in the cursor": Mutant("lost", ("scale", "kill")),
+    "events: errors reach the publisher": Mutant("lost", ("engine",)),
+    "events: order of a key": Mutant("wrong-order", ()),
+    "events: reading what the last owner has done": Mutant("repeated-effect", ("crash",)),
+    "events: skipping relayed duplicates": Mutant("repeated-effect", ("engine",)),
+    "events: fence": Mutant("zombie", ("pause", "partition")),
 }
 
 
-def mutated(name: str) -> Any:
-    """Return the scenario of `coterie sim`, with a mutant at work."""
-    mutant = MUTANTS[name]
-    mutate(mutant.function, mutant.old, mutant.new)
-    return scenario(Trial(app="courier:app", faults=mutant.faults, duration_s=30))
+def mutated(safeguard: str) -> Any:
+    """Return the scenario of `coterie sim`, without a safeguard."""
+    switch_off(safeguard)
+    return scenario(Trial(app="courier:app", faults=MUTANTS[safeguard].faults, duration_s=30))

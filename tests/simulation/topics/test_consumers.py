@@ -3,63 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
 import pytest
-from mutation import mutate
-from simulation.topics.virtual import FaultyCluster, simulate, until
+from msgspec.structs import replace
+from safeguards import fails_without, without
+from simulation.topics.numbers_topic import DAY_S, WrongClock, collect, declare, values
+from simulation.topics.virtual import FaultyCluster, entries, until, virtual
+from stores import WrappedStore
 
-from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Topic, Transaction, Unavailable
+from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Transaction, Unavailable
 from coterie.errors import InvalidConfiguration
-from coterie.events import TopicBlock, delegation, outbox, progress
-from coterie.events.checkpoints import Checkpoint
-from coterie.events.events import encode
-from coterie.events.relay import Relay
-from coterie.node import connect
 from coterie.ports.context import current
 from coterie.ports.log import Record
-from coterie.ports.store import Commit, Put
-from coterie.state.strong import GroupMember
+from coterie.ports.store import Page, Store
 
 TWICE = Retry(attempts=2)
 
 
-def virtual(test: Callable[..., Any]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        simulate(functools.partial(test, **fixtures))
-
-    return run
-
-
-def declare(key: Callable[[int], str] | None = str, **options: Any) -> tuple[App, Topic[int], list[int]]:
-    app = App("post")
-    return app, app.topic("numbers", int, key=key, **{"partitions": 1} | options), []
-
-
-def collect(topic: Topic[Any], group: str = "collect", **options: Any) -> list[Event[Any]]:
-    events: list[Event[Any]] = []
-
-    @topic.subscribe_events(group=group, **options)
-    async def note(event: Event[Any]) -> None:
-        events.append(event)
-
-    return events
-
-
-def values(events: Sequence[Event[Any]]) -> list[Any]:
-    return [event.value for event in events]
-
-
-def held(cluster: FaultyCluster) -> int:
-    """Return how many events the consumers of the first node have in memory."""
-    owned = cluster.nodes[0].runtime.block(TopicBlock)._groups.owned.values()
-    return sum(each.worker.progress.count for each in owned if hasattr(each.worker, "progress"))
+def memory_used(cluster: FaultyCluster) -> float:
+    """Return how full the memory for events is in the first node's consumers: 1 at its limit."""
+    (ratios,) = (each for each in cluster.nodes[0].collect() if each.name == "coterie_saturation_ratio")
+    return max(each.value for each in ratios.samples if each.labels[0] == "consumer")
 
 
 @pytest.mark.parametrize("how", ["fails", "hangs"])
@@ -79,7 +49,8 @@ async def test_a_stuck_key_with_thousands_of_events_stops_no_other(how: str) -> 
         await numbers.publish_many(range(10_000))
         await asyncio.sleep(10)
         assert seen == list(range(99, 10_000, 100))
-        assert (held(cluster), await handle.lag()) == (1, 9900)
+        assert memory_used(cluster) < 0.001
+        assert await handle.lag() == 9900
         await cluster.replace()
         mended.set()
         await until(lambda: len(seen) >= 10_000)
@@ -154,7 +125,7 @@ async def test_an_event_that_cannot_be_decoded_is_kept_and_its_batch_is_handled(
         seen.extend(batch)
 
     async with FaultyCluster(app) as cluster:
-        records = [numbers.outgoing(1), Record(b"\xc1", "one"), numbers.outgoing(2)]
+        records = [Record(value, "one") for value in (b"\x01", b"\xc1", b"\x02")]  # In MessagePack.
         await cluster.log.append("post.numbers", 0, records)
         await asyncio.sleep(2)
         (letter,) = (await cluster.log.read("post.numbers-dead", 0, 0)).records
@@ -204,7 +175,7 @@ async def test_another_number_of_partitions_is_refused_and_the_others_continue()
         cluster.app = changed
         with pytest.raises(InvalidArgument, match="declared with 4 partitions"):
             await cluster.add()
-        async with connect(changed, ports=cluster.nodes[0].runtime.ports):
+        async with cluster.caller():
             for id_ in ("", "through the outbox"):
                 with pytest.raises(InvalidArgument, match="declared with 4 partitions"):
                     await wider.publish(1, id=id_)
@@ -305,12 +276,14 @@ async def test_publishers_share_appends_and_handlers_share_commits(
         txn.put(counts, str(number % keys), await txn.get(counts, str(number % keys), 0) + 1)
 
     async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(1)
+        at_rest = len(await entries(cluster.store, app))
         await asyncio.gather(*map(numbers.publish, range(2000)))
         await asyncio.sleep(5)
         assert sum([item.value async for item in counts.scan()]) == 2000
         assert cluster.writes.count("append post.numbers") <= 4
-        assert sum("/map/" in write for write in cluster.writes) <= commits
-        assert not (await cluster.store.scan("post/topic/done/")).entries
+        assert sum("counts" in write for write in cluster.writes) <= commits
+        assert len(await entries(cluster.store, app)) <= at_rest + keys, "nothing is kept for each commit"
 
 
 @virtual
@@ -361,12 +334,11 @@ async def test_memory_is_bounded_in_bytes() -> None:
         results = await asyncio.gather(*(blobs.publish(blob) for _ in range(80)), return_exceptions=True)
         assert {type(each) for each in results} == {type(None), Overloaded}
         await asyncio.sleep(2)
-        assert progress.MAX_BYTES <= held(cluster) * len(blob) < 2 * progress.MAX_BYTES
+        assert 1 <= memory_used(cluster) < 2
 
 
 @virtual
-async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "_MAX_EVENTS", 1200)  # More than a page of a scan.
+async def test_a_full_outbox_refuses_events_until_the_log_is_back() -> None:
     app, numbers, accepted = declare(lambda _: "one")
     events = collect(numbers)
 
@@ -379,7 +351,7 @@ async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: p
 
     async with FaultyCluster(app) as cluster:
         cluster.once("append", ("slow", 10))
-        with pytest.raises(Overloaded, match="outbox of partition 0"):  # noqa: PT012
+        with without("events: room in the outbox"), pytest.raises(Overloaded, match="outbox"):  # noqa: PT012
             while len(accepted) < 1500:
                 accepted += await publish()
         await asyncio.sleep(15)
@@ -400,9 +372,11 @@ async def test_parked_events_that_were_handled_stay_so_when_two_owners_die() -> 
     async with FaultyCluster(app) as cluster:
         await numbers.publish_many(range(2100))
         await asyncio.sleep(5)
-        cluster.once("/cursor/", ("slow", 100))  # The first owner handles them, and cannot save its cursor.
+        # The first owner handles them, and can commit nothing else.
+        cluster.fault = lambda write: None if "counts" in write else ("slow", 100)
         mended.set()
         await asyncio.sleep(5)
+        cluster.fault = lambda _: None
         cluster.log.read = lambda *_, **__: asyncio.Event().wait()  # The second does not get to read them.
         await cluster.replace()
         await asyncio.sleep(5)
@@ -428,35 +402,58 @@ async def test_an_assistant_whose_answer_is_lost_has_handled_its_event(fault: st
     async with FaultyCluster(app) as cluster:
         await asyncio.sleep(2)
         await cluster.add()
-        cluster.once("/done/", (fault, 0))
+        await asyncio.sleep(1)
+        cluster.once("copies", (fault, 0))
         await numbers.publish_many(range(2))
         await asyncio.sleep(20)
     assert (seen, sorted(values(events))) == (["post-2", "post-1"], [0, 1])
 
 
-@virtual
-async def test_the_relay_keeps_the_order_of_events_that_are_committed_between_two_pages() -> None:
+async def publish_between_two_pages(*, pages_have_revisions: bool) -> None:
+    """While the node reads a backlog of the outbox, callers with wrong clocks add an event each."""
     app, numbers, _ = declare(lambda _: "one")
     events = collect(numbers)
-    async with FaultyCluster(app) as cluster:
-        prefix, scan = "post/topic/out/numbers/0000/", cluster.store.scan
 
-        async def put(key: str, number: int) -> None:
-            await cluster.store.commit(Commit((Put(prefix + key, encode(numbers.outgoing(number))),)))
+    @app.transactional
+    async def publish(txn: Transaction, first: int, count: int) -> None:
+        for number in range(first, first + count):
+            txn.publish(numbers, number)
 
-        async def interrupted(start: str, **options: Any) -> Any:
-            if start == prefix and options.get("after"):
-                cluster.store.scan = scan
-                await put("0/from a slow clock", 1001)
-                await put("2/from a fast clock", 1002)
-            return await scan(start, **options)
+    async def publish_with_wrong_clocks() -> None:
+        for number, ahead_s in ((2000, -DAY_S), (2001, DAY_S)):
+            async with cluster.caller(store=cluster.store, clock=WrongClock(ahead_s)):
+                await publish(number, 1)
 
+    class Interrupted(WrappedStore):
+        async def scan(self, prefix: str, **options: Any) -> Page:
+            page = await self.inner.scan(prefix, **options)
+            if page.more and len(page.entries) > 500 and pending:
+                await pending.pop()()
+            return page if pages_have_revisions else replace(page, revision=2**62)
+
+    class InterruptedCluster(FaultyCluster):
+        def _store_of(self, name: str, store: Store) -> Any:
+            return Interrupted(super()._store_of(name, store))
+
+    pending = [publish_with_wrong_clocks]
+    async with InterruptedCluster(app) as cluster:
         await asyncio.sleep(1)
-        for number in range(1001):
-            await put(f"1/{number}", number)
-        cluster.store.scan = interrupted
-        await until(lambda: len(events) == 1003)  # Nobody wakes the relay: the sweep finds them.
-    assert values(events) == list(range(1003))
+        cluster.once("append", ("slow", 10))
+        async with cluster.caller(store=cluster.store):
+            for first in range(0, 2000, 50):
+                await publish(first, 50)
+        await until(lambda: len(events) >= 2000)
+        if pending:
+            await publish_with_wrong_clocks()
+        await until(lambda: len(events) == 2002)
+    assert values(events) == list(range(2002))
+
+
+@virtual
+async def test_events_keep_their_order_if_they_are_committed_between_two_pages_of_a_scan() -> None:
+    await publish_between_two_pages(pages_have_revisions=True)
+    with pytest.raises(AssertionError):
+        await publish_between_two_pages(pages_have_revisions=False)
 
 
 @virtual
@@ -476,7 +473,8 @@ async def test_idle_partitions_cost_nothing() -> None:
         cluster.calls.clear()
         cluster.writes.clear()
         await asyncio.sleep(30)
-        assert (cluster.writes, cluster.calls["scan"]) == ([], 12)
+        assert not cluster.writes
+        assert cluster.calls["scan"] <= 12
 
 
 @pytest.mark.parametrize(
@@ -495,51 +493,24 @@ def test_options_that_make_no_sense_are_refused(options: dict[str, Any], message
         collect(declare()[1], **options)
 
 
-@pytest.mark.parametrize(
-    ("function", "old", "new", "test"),
-    [
-        (
-            Relay._waiting,
-            " if each.version <= newest",
-            "",
-            test_the_relay_keeps_the_order_of_events_that_are_committed_between_two_pages,
-        ),
-        (
-            delegation.delegate,
-            "checkpoint.expect(events)",
-            "pass",
-            functools.partial(test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="killed"),
-        ),
-        (
-            delegation.delegate,
-            "result.records",
-            "()",
-            functools.partial(test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="lost"),
-        ),
-        (
-            Checkpoint._covered,
-            "offset not in parked",
-            "True",
-            test_parked_events_that_were_handled_stay_so_when_two_owners_die,
-        ),
-        (
-            GroupMember.is_current,
-            "if self._reads:",
-            "if False:",
-            test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt,
-        ),
-        (
-            TopicBlock.leave,
-            "await self.drain(0.0)",
-            "pass",
-            functools.partial(test_a_shutdown_redelivers_nothing_that_was_done, drain_s=None),
-        ),
-    ],
-)
-def test_a_broken_safeguard_is_caught(
-    function: Any, old: str, new: str, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(function, "__code__", function.__code__)
-    mutate(function, old, new)
-    with pytest.raises(AssertionError):
-        test()
+SHOWN_BY = {
+    "events: a silent assistant may have committed": partial(
+        test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="killed"
+    ),
+    "events: a failed assistant may have committed": partial(
+        test_an_assistant_whose_answer_is_lost_has_handled_its_event, fault="lost"
+    ),
+    "events: keeping the records of parked events": (
+        test_parked_events_that_were_handled_stay_so_when_two_owners_die
+    ),
+    "events: an error on stale reads is no attempt": (
+        test_a_handler_that_scans_sees_earlier_events_and_stale_reads_cost_no_attempt
+    ),
+    "events: saving at a shutdown": partial(test_a_shutdown_redelivers_nothing_that_was_done, drain_s=None),
+}
+
+
+@pytest.mark.parametrize("safeguard", SHOWN_BY)
+def test_a_missing_safeguard_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
+        SHOWN_BY[safeguard]()

@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import pytest
-from mutation import mutate
-from simulation.topics.virtual import Fault, FaultyCluster, simulate, until
+from msgspec import msgpack
+from safeguards import fails_without, without
+from simulation.topics.numbers_topic import by_chance
+from simulation.topics.virtual import (
+    Fault,
+    FaultyCluster,
+    simulate,
+    until,
+)
 
 from coterie import App, Retry, Transaction
-from coterie.events import checkpoints, delegation, progress
-from coterie.events.checkpoints import Checkpoint
-from coterie.events.consumer import _Dispatcher
-from coterie.events.progress import Progress
-from coterie.events.publishing import Publisher
-from coterie.events.relay import Relay
-from coterie.events.sharing import SharedCommits
-from coterie.kernel.partitions.groups import Groups, Ownership
 from coterie.ports.log import Record
-from coterie.state.strong import TransactionGroup
 
 slow = pytest.mark.slow("src/coterie/topics", "src/coterie/sharding", "src/coterie/state")
 KINDS = ("transaction", "blind", "plain", "batch", "unordered")
@@ -31,9 +29,9 @@ KEYS = 3
 
 
 @pytest.fixture(autouse=True)
-def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that a few events are enough to park a key."""
-    monkeypatch.setattr(progress, "MAX_EVENTS", 6)
+def little_memory() -> Iterator[None]:
+    with without("events: room for events"):
+        yield
 
 
 class Pipeline:
@@ -110,20 +108,14 @@ async def play(kind: str, events: int, fault: Callable[[int], Fault | None]) -> 
     async with FaultyCluster(pipeline.app, nodes=2) as cluster:
         cluster.fault = lambda _: fault(len(cluster.writes))
         for first in range(0, events, 12):
-            records: list[Record] = [pipeline.first.outgoing(each) for each in range(first, first + 12)]
-            await type(cluster.log).append(cluster.log, "post.first", 0, records)
+            records = [Record(msgpack.encode(each), str(each % KEYS)) for each in range(first, first + 12)]
+            await type(cluster.log).append(cluster.log, "post.first", 0, records)  # Without a fault.
             await asyncio.sleep(2)
         await asyncio.sleep(4)
         cluster.fault, writes = lambda _: None, len(cluster.writes)
         await asyncio.gather(*cluster.tasks)
         await pipeline.judge(events)
         return writes
-
-
-def by_chance(_write: int) -> Fault | None:
-    late = [("late", seconds) for seconds in (0.005, 0.05, 1.5, 3)]
-    faults = [("lost", 0), ("lost", 0), ("killed", 0), ("frozen", 3), *late]
-    return random.choice(faults) if random.random() < 0.12 else None
 
 
 def storm(kind: str, seed: int) -> None:
@@ -146,82 +138,35 @@ def test_with_a_kill_after_each_write(kind: str) -> None:
         simulate(partial(play, kind, 12, {number: ("killed", 0)}.get))
 
 
-MUTANTS: dict[str, tuple[str, Any, str, str]] = {
-    "a zombie commits": (
-        "blind",
-        checkpoints.open_journal,
-        "owner=owner",
-        "owner=type('', (), {'checks': (), 'fences': ()})",
-    ),
-    "a zombie writes its cursor or plan": ("blind", Ownership.commit, " + self.checks", ""),
-    "a late commit of a handler counts": ("blind", Checkpoint.resolve, "await self._owner.renew()", "pass"),
-    "a late cursor or plan counts": ("blind", Ownership.settle, "await self.renew()", "pass"),
-    "a lost answer is taken for a failure": (
-        "blind",
-        Checkpoint.resolve,
-        "return key in found",
-        "return False",
-    ),
-    "a lost answer is taken for a success": (
-        "blind",
-        Checkpoint.resolve,
-        "return key in found",
-        "return True",
-    ),
-    "a partition whose taking got no answer stays idle": (
-        "blind",
-        Groups._take,
-        "(member if free else holder) == me",
-        "not holder and member == me",
-    ),
-    "a new owner ignores the journal": (
-        "blind",
-        Checkpoint._handled,
-        'if "/" not in key[start:]',
-        "if False",
-    ),
-    "records of open events are deleted": ("plain", Checkpoint._covered, "set(cursor.open)", "()"),
-    "the cursor passes open events": ("blind", Progress.cursor, "tuple(offsets)", "()"),
-    "the cursor passes parked events": ("blind", Progress.cursor, "dict(self.parked)", "{}"),
-    "new events overtake parked ones": ("blind", Progress.advance, "if parked and", "if False and"),
-    "events of a key run at the same time": ("blind", Progress.add, "self._by_key and", "False and"),
-    "an event commits without the one before": (
-        "blind",
-        SharedCommits._stage,
-        "lane.events[lane.staged] is not event",
-        "False",
-    ),
-    "a stale read joins a shared commit": (
-        "transaction",
-        TransactionGroup.add,
-        "is not seen and",
-        "is not seen and False and",
-    ),
-    "a failed commit stays in the cache": ("transaction", TransactionGroup.commit, "entries.clear()", "pass"),
-    "an event that was relayed twice is handled twice": (
-        "blind",
-        Progress._screen,
-        "0 < number <= last",
-        "False",
-    ),
-    "a new relay skips the last plan": ("blind", Relay._run, "if each is not None", "if False"),
-    "a handler publishes outside its execution": (
-        "plain",
-        Publisher.publish,
-        " or call.execution is not None",
-        "",
-    ),
-    "an assistant commits under no generation": ("unordered", delegation.delegate, "owner.checks", "()"),
-    "a failed batch is given up as one": ("batch", _Dispatcher._recover, "len(events) > 1", "False"),
+SHOWN_BY = {
+    "events: fence of handlers": "blind",
+    "events: fence of cursors and relays": "blind",
+    "events: fence of assistants": "unordered",
+    "events: taking a partition again": "blind",
+    "events: refusing late commits of handlers": "blind",
+    "events: refusing late cursors and relays": "blind",
+    "events: a lost answer is no failure": "blind",
+    "events: a lost answer is no success": "blind",
+    "events: reading what the last owner has done": "blind",
+    "events: keeping the steps of open events": "plain",
+    "events: open events in the cursor": "blind",
+    "events: parked events in the cursor": "blind",
+    "events: order of a key": "blind",
+    "events: order behind parked events": "blind",
+    "events: order across shared commits": "blind",
+    "events: refusing stale reads": "transaction",
+    "events: forgetting a failed commit": "transaction",
+    "events: splitting a failed batch": "batch",
+    "events: publishing is a step": "plain",
+    "events: skipping relayed duplicates": "blind",
+    "events: finishing the last relay's work": "blind",
 }
+"""The kind of handler that needs each safeguard."""
 
 
 @slow
-@pytest.mark.parametrize("name", MUTANTS)
-def test_a_broken_consumer_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    kind, function, old, new = MUTANTS[name]
-    monkeypatch.setattr(function, "__code__", function.__code__)
-    mutate(function, old, new)
-    with pytest.raises(AssertionError):  # noqa: PT012
+@pytest.mark.parametrize("safeguard", SHOWN_BY)
+def test_a_missing_safeguard_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
         for seed in range(60):
-            storm(kind, seed)
+            storm(SHOWN_BY[safeguard], seed)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
-from mutation import mutate
+from safeguards import fails_without
 from simulation.topics.virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Transaction
+from coterie.gateway.admin.topics import topics
 from coterie.kernel.detection import DetectionBlock
-from coterie.kernel.partitions.failover import Failover
-from coterie.kernel.partitions.groups import Groups
 from coterie.ports.context import current
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
@@ -72,9 +70,8 @@ def moves(fault: Fault, within_s: float = AWAY_S, lease_s: float = LEASE_S, seed
             moved = len(handlers) > 4
             await asyncio.sleep(lease_s + 1)
             assert [item.value async for item in counts.scan()] == [1] * 12
-            assert not (await cluster.store.scan("post/topic/group/suspect/")).entries
-            owners = (await cluster.store.scan("post/topic/group/owner/g/")).entries
-            assert len({each.value for each in owners}) == len(cluster.nodes)
+            (facts,) = await topics(cluster.nodes[0].runtime)
+            assert {each.node for each in facts.groups[0].partitions} == {node.name for node in cluster.nodes}
             return moved
 
     return bool(simulate(scenario, seed))
@@ -95,17 +92,13 @@ def test_a_node_that_is_mistaken_for_crashed_is_fenced_and_gets_its_share_back()
 
 
 @pytest.mark.parametrize(
-    ("function", "old", "new", "fault"),
+    ("safeguard", "fault"),
     [
-        (Failover._is_gone, "return False", "return True", pause),
-        (Failover.apply, "id_ == self._runtime.id", "False", cut_off_from_nodes),
-        (Groups._take, " or holder in self._failover.crashed", "", crash),
+        ("events: silence is no crash", pause),
+        ("events: refuting a suspicion", cut_off_from_nodes),
+        ("events: early failover", crash),
     ],
 )
-def test_mutants_are_found(
-    function: Any, old: str, new: str, fault: Fault, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(function, "__code__", function.__code__)
-    mutate(function, old, new)
-    with pytest.raises(AssertionError):
+def test_a_missing_safeguard_is_caught(safeguard: str, fault: Fault) -> None:
+    with fails_without(safeguard):
         assert moves(fault) == (fault is crash)

@@ -5,40 +5,38 @@ from __future__ import annotations
 import asyncio
 import operator
 import random
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 import pytest
-from mutation import mutate
-from simulation.topics.test_consumers import collect, declare, values, virtual
-from simulation.topics.test_effects_once import by_chance, slow
-from simulation.topics.virtual import FaultyCluster, simulate, until
+from msgspec.structs import replace
+from safeguards import fails_without, without
+from simulation.topics.numbers_topic import DAY_S, WrongClock, by_chance, collect, declare, values
+from simulation.topics.test_effects_once import slow
+from simulation.topics.virtual import FaultyCluster, entries, simulate, until, virtual
+from stores import IgnoresChecks, WrappedStore
 from unit.topics.test_moved_topics import node
 
 from coterie import CoterieError, Event, Retry, Transaction, Tumbling
 from coterie.engines.memory.engine import MemoryEngine
-from coterie.events import progress
-from coterie.events.checkpoints import Checkpoint
-from coterie.events.dead_letters import DeadLetters
-from coterie.events.rewinding import Rewind, rewind
-from coterie.kernel import read_all
+from coterie.events.rewinding import plan_rewind, rewind
+from coterie.gateway.admin.topics import dead_letters, replay_dead_letters
 from coterie.node import NodeConfig
 from coterie.node.data import EngineData, import_data
-from coterie.ports.store import Commit
+from coterie.ports.store import Commit, Store
 from coterie.ports.system import SystemClock
 
-DAY_S = 86400
 EVENTS = 30
 KINDS = ("transaction", "plain", "batch")
 
 
 @pytest.fixture(autouse=True)
-def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "MAX_EVENTS", 6)
+def little_memory() -> Iterator[None]:
+    with without("events: room for events"):
+        yield
 
 
 class Ledger:
@@ -81,33 +79,34 @@ class Ledger:
         return await self.lists.get("all", [])
 
 
-async def rewind_under_faults(kind: str) -> None:
-    ledger, offset = Ledger(kind), random.randrange(EVENTS)
-    async with FaultyCluster(ledger.app) as cluster:
-        runtime = cluster.nodes[0].runtime
-        await cluster.add()
+class IgnoresDeletes(WrappedStore):
+    """With this Store, an operator cannot take a partition from its owner."""
+
+    async def commit(self, commit: Commit) -> int:
+        return await self.inner.commit(replace(commit, deletes=()))
+
+
+async def rewind_under_faults(kind: str, operators_store: Callable[[Store], Any] = WrappedStore) -> None:
+    ledger, offset, before = Ledger(kind), random.randrange(EVENTS), list[int]()
+
+    class NotesTheList(WrappedStore):
+        async def commit(self, commit: Commit) -> int:
+            before[:] = await ledger.lists.get("all", [])
+            return await self.inner.commit(commit)
+
+    async with FaultyCluster(ledger.app, nodes=2) as cluster:
         await ledger.numbers.publish_many(range(EVENTS))
-        write, before = cluster.write, list[int]()
-
-        async def write_noting_the_rewind(node: str, what: str, apply: Any) -> int:
-            if asyncio.current_task() is not task:
-                return await write(node, what, apply)
-            (entry,) = await read_all(cluster.store, "post/map/") or (None,)
-            before[:] = ledger.lists.codec.decode(entry.value) if entry else ()
-            return int(await apply())
-
-        task = asyncio.current_task()
-        cluster.write = write_noting_the_rewind  # type: ignore[method-assign]
-        cluster.fault = lambda _: by_chance(0)
-        await asyncio.sleep(random.uniform(0, 5))
-        await rewind(runtime, ledger.group, Rewind(0, offset, 0))
+        async with cluster.caller(store=NotesTheList(operators_store(cluster.store))) as caller:
+            cluster.fault = by_chance
+            await asyncio.sleep(random.uniform(0, 5))
+            await rewind(caller.runtime, ledger.group, await plan_rewind(ledger.group, 0, offset))
         await asyncio.sleep(8)
         after = (await ledger.settled(cluster))[len(before) :]
     expected = [number for number in range(EVENTS) if number >= offset or number not in before]
     assert sorted(after, key=lambda each: each % 3) == sorted(expected, key=lambda each: each % 3)
 
 
-async def replay_under_faults(kind: str) -> None:
+async def replay_under_faults(kind: str, operators_store: Callable[[Store], Any] = WrappedStore) -> None:
     ledger = Ledger(kind)
     ledger.poisoned += range(0, EVENTS, 4)
     async with FaultyCluster(ledger.app, nodes=2) as cluster:
@@ -115,15 +114,15 @@ async def replay_under_faults(kind: str) -> None:
         await ledger.settled(cluster)
         await asyncio.sleep(1)
         ledger.poisoned.clear()
-        letters = DeadLetters(cluster.nodes[0].runtime, ledger.numbers)
 
         async def replay_all() -> None:
-            while found := [each async for each in letters.open()]:
+            while found := (await dead_letters(caller.runtime, "numbers")).dead_letters:
                 with suppress(CoterieError):
-                    await letters.replay(random.choice(found))
+                    await replay_dead_letters(caller.runtime, "numbers", (random.choice(found).id,))
 
-        cluster.fault = lambda _: by_chance(0)
-        await asyncio.gather(replay_all(), replay_all(), asyncio.sleep(8))
+        async with cluster.caller(store=operators_store(cluster.nodes[0].runtime.ports.store)) as caller:
+            cluster.fault = by_chance
+            await asyncio.gather(replay_all(), replay_all(), asyncio.sleep(8))
         assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
 
 
@@ -137,21 +136,18 @@ def test_events_are_repeated_exactly_once(scenario: Any, kind: str, seeds: range
 
 @slow
 @pytest.mark.parametrize(
-    ("scenario", "function", "old", "new"),
-    [
-        (rewind_under_faults, rewind, "(owner,)", "()"),
-        (rewind_under_faults, Checkpoint.load, "cursor.rewound is not None", "False"),
-        (replay_under_faults, DeadLetters._resolve, "(Check(marker, ABSENT),)", "()"),
-    ],
+    ("scenario", "store"), [(rewind_under_faults, IgnoresDeletes), (replay_under_faults, IgnoresChecks)]
 )
-def test_a_broken_replay_is_caught(
-    scenario: Any, function: Any, old: str, new: str, monkeypatch: Any
-) -> None:
-    monkeypatch.setattr(function, "__code__", function.__code__)
-    mutate(function, old, new)
+def test_an_operator_whose_store_breaks_its_contract_is_caught(scenario: Any, store: Any) -> None:
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(40):
-            simulate(partial(scenario, "transaction"), seed)
+            simulate(partial(scenario, "transaction", store), seed)
+
+
+def test_a_replay_that_skips_what_was_handled_is_caught() -> None:
+    with fails_without("events: forgetting what was rewound or lost"):
+        for seed in range(40):
+            simulate(partial(rewind_under_faults, "transaction"), seed)
 
 
 @virtual
@@ -167,11 +163,9 @@ async def test_a_replayed_dead_letter_has_all_headers_of_its_event() -> None:
 
     async with FaultyCluster(app) as cluster:
         await numbers.publish(1, headers=headers)
-        letters = DeadLetters(cluster.nodes[0].runtime, numbers)
         for _ in range(3):
             await asyncio.sleep(2)
-            (letter,) = [each async for each in letters.open()]
-            await letters.replay(letter)
+            assert await replay_dead_letters(cluster.nodes[0].runtime, "numbers", all_=True) == 1
     assert [list(each.headers.items()) for each in seen[:3]] == [list(headers.items())] * 3
 
 
@@ -182,19 +176,12 @@ async def test_no_new_event_is_taken_for_a_duplicate_when_the_store_is_older_tha
     async with FaultyCluster(app) as cluster:
         await numbers.publish(1, id="first")
         await until(lambda: events)
-        await cluster.nodes.pop().close()
-        entries = await read_all(cluster.store, "post/topic/")
-        await cluster.store.commit(Commit((), tuple(each.key for each in entries)))
+        await cluster.stop(0)
+        lost = tuple(each.key for each in await entries(cluster.store, app))
+        await cluster.store.commit(Commit((), lost))
         await cluster.add()
         await numbers.publish(2, id="second")
         await until(lambda: 2 in values(events), 10)
-
-
-class WrongClock(SystemClock):
-    ahead_s = 0.0
-
-    def time(self) -> float:
-        return time.time() + self.ahead_s
 
 
 class SkewedCluster(FaultyCluster):
@@ -257,7 +244,7 @@ async def test_parked_keys_and_open_windows_survive_a_move_to_another_engine() -
         for number in range(EVENTS):
             await numbers.publish(number, id=str(number))
         await asyncio.sleep(5)
-        assert (await numbers.binding().backlog(audit.name, 0)).cursor.parked
+        assert await audit.lag() == EVENTS // 3
         await old.nodes.pop().close()
         await asyncio.sleep(5)
         stuck.clear()

@@ -7,9 +7,10 @@ import random
 from contextlib import suppress
 
 import pytest
+from safeguards import switch_off
 
 from coterie import App, CoterieError, Event
-from coterie.events import reading
+from coterie.events.reading import Position
 from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -22,7 +23,7 @@ NODES, KEYS, EVENTS = ("a", "b"), "adg", 25
 async def resuming(world: World) -> None:
     app, engine = App("news"), StandIn(world)
     posts = app.topic("posts", tuple[str, int], key=lambda post: post[0], partitions=2)
-    reading._PAGE = 2  # Readers often fall behind the cache. A universe has a process of its own.
+    switch_off("events: room in the readers' cache")
 
     async def publish(key: str) -> None:
         number = 0
@@ -33,7 +34,7 @@ async def resuming(world: World) -> None:
             await asyncio.sleep(random.choice((0.01, 2.0)))
 
     async def read(pause_s: float) -> None:
-        positions, expected = [reading.Position(0)] * 2, dict.fromkeys(KEYS, 0)
+        positions, expected = [Position(0)] * 2, dict.fromkeys(KEYS, 0)
         while min(expected.values()) < EVENTS:
             with suppress(CoterieError, TimeoutError):
                 async with (
@@ -67,13 +68,7 @@ async def resuming(world: World) -> None:
 
 
 async def with_a_cache_that_hides_its_evictions(world: World) -> None:
-    add = reading._Cache.add
-
-    def broken(cache: reading._Cache, *arguments: object) -> None:
-        add(cache, *arguments)
-        cache.first = 0
-
-    reading._Cache.add = broken
+    switch_off("events: reading behind the cache")
     await resuming(world)
 
 

@@ -7,11 +7,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from view_scenarios import MUTANTS, RACES
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 pytestmark = pytest.mark.slow("src/coterie/topics", "src/coterie/state")
+
+RACES = (
+    "views: a standby stays behind",
+    "views: the live version stops",
+    "views: catching up before a takeover",
+)
+"""The safeguards that only a takeover under load needs."""
+UPGRADES = (
+    "views: a standby has no effects",
+    "views: replacing old results",
+    "views: closing a window once",
+    "views: waiting for the slowest partition",
+)
 
 
 def universes(count: int, scenario: str, *arguments: object) -> Any:
@@ -38,7 +50,7 @@ def test_a_takeover_under_load() -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.parametrize("mutant", MUTANTS | RACES)
+@pytest.mark.parametrize("mutant", UPGRADES + RACES)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     scenario: Any = ("racing",) if mutant in RACES else ("deploying", (1, 2), False)
     with closing(universes(8, *scenario, mutant)) as results:

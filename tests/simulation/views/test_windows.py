@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
+from safeguards import switch_off
+
 from coterie import App, Sliding, StrongMap, Transaction, Tumbling, Unavailable
-from coterie.kernel import Attempts
 from coterie.testing.simulation import World, universe
 
 
@@ -85,13 +86,14 @@ async def test_an_event_out_of_order_counts_in_later_windows(world: World) -> No
 
 @simulated
 async def test_a_stalled_partition_is_not_idle(world: World) -> None:
-    assert clicks.binding().partition_of("ada") != clicks.binding().partition_of("cy")
     await stalled.put("ada", True)
     await click("ada", 0, then_wait_s=0)
     await click("cy", 0, 100, then_wait_s=10)
     await stalled.delete("ada")
     await asyncio.sleep(10)
     assert (await calls.get("ada"), await dead_letters()) == ([1], [])
+    async with aclosing(clicks.read(start="earliest")) as events:
+        assert {(await anext(events)).partition for _ in range(3)} == {0, 1}, "they have a partition each"
 
 
 @simulated
@@ -109,7 +111,7 @@ async def test_bad_events_harm_no_others(world: World) -> None:
 
 @simulated
 async def test_contention_loses_no_event(world: World) -> None:
-    Attempts.MOST = 1  # In this universe's process only: each conflict is the last.
+    switch_off("views: retrying conflicts")
     await asyncio.sleep(3)
     await click("ada", *[0] * 50, then_wait_s=0)
     for _ in range(500):

@@ -15,14 +15,12 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
+from zlib import crc32
 
-from mutation import mutate
+from safeguards import switch_off
 
 from coterie import App, CoterieError, Sliding, Transaction, Tumbling
 from coterie.engines.memory.watches import MemoryWatch
-from coterie.events.views.coordinator import Coordinator
-from coterie.events.views.view import View
-from coterie.events.views.windows import Window
 from coterie.ports.store import Batch
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected, run_node
@@ -99,7 +97,7 @@ class Program:
 
     async def send(self, name: str, partition: int, duration_s: float) -> list[Sale]:
         topic = self.app.topics[name]
-        route = next(key for key in map(str, count()) if topic.binding().partition_of(key) == partition)
+        route = next(key for key in map(str, count()) if crc32(key.encode()) % topic.partitions == partition)
         events = [(random.choice("xyz"), 2 * n + random.randint(0, LATE_S)) for n in range(EVENTS)]
         sales = [
             Sale(route, f"{name}{partition}.{n}", *each) for n, each in enumerate([*events, ("end", END)])
@@ -167,7 +165,7 @@ async def _client(engine: StandIn, versions: tuple[int, ...], duration_s: float)
 def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Callable[[World], Any]:
     """Return the scenario in which the nodes get these versions, one node after the other."""
     if mutant:
-        mutate(*MUTANTS[mutant])
+        switch_off(mutant)
 
     async def play(world: World) -> None:
         engine, duration_s = StandIn(world), 16.0 * len(versions)
@@ -200,7 +198,7 @@ def deploying(versions: tuple[int, ...], faults: bool, mutant: str = "") -> Call
 def racing(mutant: str = "") -> Callable[[World], Any]:
     """Return the scenario in which a distant node takes a view over while events pour in."""
     if mutant:
-        mutate(*RACES[mutant])
+        switch_off(mutant)
 
     def program(version: int) -> App:
         app = App("views")
@@ -280,16 +278,3 @@ async def dying(world: World) -> int:
             int(item.key.partition("/")[0]) async for item in app.views["totals"].tables.cells.scan()
         } == {2, 3}
     return commits
-
-
-RACES: dict[str, tuple[Any, str, str]] = {
-    "a standby overtakes": (View._take_turn, "events[-1].offset < limit", "True"),
-    "the live version does not stop": (View._take_turn, " and not control.successor", ""),
-    "a takeover before catching up": (Coordinator._switch_versions, "behind <= 0", "True"),
-}
-MUTANTS: dict[str, tuple[Any, str, str]] = {
-    "a standby runs callbacks": (View._apply, "if live:", "if True:"),
-    "old results stay": (Coordinator._switch_versions, "await self._replace_results()", "pass"),
-    "windows close in both versions": (Coordinator._fire, "if each > fired:", "if True:"),
-    "the fastest partition closes windows": (Window.watermark, "min(active)", "max(active)"),
-}

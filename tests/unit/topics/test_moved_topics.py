@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
+from simulation.topics.virtual import virtual
 
 from coterie import App, Event, Transaction, Unavailable
 from coterie.engines.memory.engine import MemoryEngine
@@ -183,15 +184,24 @@ async def test_events_on_their_way_keep_their_order(tmp_path: Path) -> None:
         await running.close()
 
 
-async def test_offsets_that_are_not_kept_are_caught(
-    engines: Callable[[str], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(f"{__name__}.serve_moved_log", _unchanged)
-    monkeypatch.setattr(f"{__name__}.MAX_S", 5.0)
-    old, new, last = [await engines("memory") for _ in range(3)]
+@virtual
+async def test_a_header_cannot_pass_for_that_of_an_import() -> None:
+    old, new = (MemoryEngine(clock=SystemClock()) for _ in range(2))
+    async with node(old):
+        await orders.publish(0, headers={"coterie-moved": "yes"})
+    await import_data(data_of(old), data_of(new))
+    async with node(new):
+        await orders.publish(7, headers={"coterie-moved": "yes"})
+        async with aclosing(orders.read(start="earliest")) as events:
+            assert [(await anext(events)).headers for _ in range(2)] == [{"coterie-moved": "yes"}] * 2
+
+
+async def test_offsets_that_are_not_kept_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def unchanged(log: Any, _store: Any, _app: str) -> Any:
+        return log
+
+    monkeypatch.setattr(f"{__name__}.serve_moved_log", unchanged)
+    monkeypatch.setattr(f"{__name__}.MAX_S", 2.0)
+    old, new, last = (MemoryEngine(clock=SystemClock()) for _ in range(3))
     with pytest.raises((AssertionError, TimeoutError)):
         await check_move(old, new, last, tmp_path / "data")
-
-
-async def _unchanged(log: Any, _store: Any, _app: str) -> Any:
-    return log

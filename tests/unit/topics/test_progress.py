@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from mutation import mutate
+from msgspec.structs import replace
 
 from coterie.events.events import NUMBER, ONLY, encode
 from coterie.events.progress import Cursor, Progress, read_cursor
@@ -27,10 +27,10 @@ def partition(random: Random) -> tuple[list[Stored], list[Stored]]:
     return log, wanted
 
 
-def check(seed: int) -> None:
+def check(seed: int, kind: type[Progress] = Progress) -> None:
     random = Random(seed)
     log, wanted = partition(random)
-    progress, handled = Progress(Cursor(0), "mine"), []
+    progress, handled = kind(Cursor(0), "mine"), []
 
     def read(offset: int) -> Segment:
         events = tuple(each for each in log if each.offset >= offset)[: random.randint(1, 9)]
@@ -52,7 +52,7 @@ def check(seed: int) -> None:
             progress.done(lane)
             progress.release(lane)
         elif step == "hand over":
-            progress = Progress(read_cursor(encode(cursor)), "mine")
+            progress = kind(read_cursor(encode(cursor)), "mine")
             for event in log:
                 if event.offset in cursor.open:
                     progress.add(event)
@@ -66,18 +66,53 @@ def test_each_event_is_handled_once_and_in_order() -> None:
         check(seed)
 
 
+def test_headers_count_towards_the_memory_of_a_consumer() -> None:
+    progress = Progress(Cursor(0))
+    for offset in range(10):
+        progress.add(Stored(offset, Record(b"", "", (("padding", "x" * 900_000),)), 0))
+    assert progress.load > 1
+
+
+class ForgetsDuplicates(Progress):
+    """Does not note which relayed events came before the parked ones."""
+
+    def park(self) -> None:
+        super().park()
+        self.parked = {key: replace(rest, number=0) for key, rest in self.parked.items()}
+
+
+class TakesParkedForDuplicates(Progress):
+    """Notes the parked events themselves as seen."""
+
+    def park(self) -> None:
+        super().park()
+        number = self.cursor().number
+        self.parked = {key: replace(rest, number=number) for key, rest in self.parked.items()}
+
+
+class ResumesTooEarly(Progress):
+    """Reads all parked keys again from the first one's offset."""
+
+    def resume(self, offset: int, segment: Segment) -> None:
+        self.parked = {
+            key: replace(rest, offset=min(offset, rest.offset)) for key, rest in self.parked.items()
+        }
+        super().resume(offset, segment)
+
+
+class ResumesTooFar(Progress):
+    """Takes events that it will read once more."""
+
+    def resume(self, offset: int, segment: Segment) -> None:
+        position, self.position = self.position, max(self.position, segment.next_offset)
+        super().resume(offset, segment)
+        self.position = position
+
+
 @pytest.mark.parametrize(
-    ("method", "old", "new"),
-    [
-        ("park", "first - 1", "0"),
-        ("park", "first - 1", "self._number"),
-        ("resume", "rest.offset <= event.offset < end", "event.offset < end"),
-        ("resume", "min(self.position, segment.next_offset)", "segment.next_offset"),
-    ],
+    "kind", [ForgetsDuplicates, TakesParkedForDuplicates, ResumesTooEarly, ResumesTooFar]
 )
-def test_a_broken_parking_is_caught(method: str, old: str, new: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    function = getattr(Progress, method)
-    monkeypatch.setattr(function, "__code__", function.__code__)
-    mutate(function, old, new)
-    with pytest.raises(AssertionError):
-        test_each_event_is_handled_once_and_in_order()
+def test_a_broken_parking_is_caught(kind: type[Progress]) -> None:
+    with pytest.raises(AssertionError):  # noqa: PT012
+        for seed in range(100):
+            check(seed, kind)

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
+from msgspec import msgpack
+from simulation.topics.numbers_topic import WrongClock, collect, declare
+from simulation.topics.virtual import FaultyCluster, virtual
 
 from coterie import App, Event, InvalidArgument, Transaction
+from coterie.engines.memory.engine import MemoryEngine
 from coterie.errors import InvalidConfiguration
 from coterie.events import Json
-from coterie.events.events import encode, event_of
-from coterie.events.progress import Cursor, Progress
-from coterie.node import Node, NodeConfig, connect
-from coterie.node.moved_log import original
-from coterie.ports.log import Record, Stored
+from coterie.ports.log import Record
 from coterie.testing import Cluster
 
 
@@ -63,6 +64,7 @@ def test_a_default_is_not_replaced_by_a_transaction(handler: Any, takes: bool) -
 
 
 @pytest.mark.parametrize("options", [{"id": 0}, {"id": 7}, {"after_s": timedelta(1)}])
+@virtual
 async def test_publish_checks_its_options(options: Any) -> None:
     app = App("shop")
     longest = app.topic("a" * 64, int, partitions=1)
@@ -71,6 +73,7 @@ async def test_publish_checks_its_options(options: Any) -> None:
             await longest.publish(1, **options)
 
 
+@virtual
 async def test_forwarded_headers_do_not_give_two_events_one_id() -> None:
     app, seen = App("shop"), asyncio.Queue[Event[int]]()
     orders, lines = (app.topic(name, int, partitions=1) for name in ("orders", "lines"))
@@ -81,19 +84,20 @@ async def test_forwarded_headers_do_not_give_two_events_one_id() -> None:
         for line in range(2):
             txn.publish(lines, line, headers=event.headers)
 
-    async with Cluster(app, nodes=1, lease_s=60):
+    async with Cluster(app, nodes=1):
         await orders.publish(1, id="order-1")
         assert (await seen.get()).id != (await seen.get()).id
 
 
-def test_a_header_cannot_pass_for_that_of_an_import() -> None:
-    stored = Stored(5, App("shop").topic("a", int).outgoing(1, headers={"coterie-moved": "yes"}), 0)
-    assert event_of(1, "a", 0, original(stored, 0)).headers == {"coterie-moved": "yes"}
-
-
-@pytest.mark.parametrize(("time", "year"), [(1.8e15, 9999), (-1e15, 1970)])
-def test_any_timestamp_of_a_producer_can_be_read(time: float, year: int) -> None:
-    assert event_of(1, "a", 0, Stored(0, Record(b""), time)).time.year == year
+@pytest.mark.parametrize(("ahead_s", "year"), [(1.8e15, 9999), (-1e15, 1970)])
+@virtual
+async def test_any_timestamp_of_a_producer_can_be_read(ahead_s: float, year: int) -> None:
+    app, numbers, _ = declare()
+    log = MemoryEngine(clock=WrongClock(ahead_s)).log
+    async with FaultyCluster(app) as cluster, cluster.caller(log=log):
+        await numbers.publish(1)
+        async with aclosing(numbers.read(start="earliest")) as events:
+            assert (await anext(events)).time.year == year
 
 
 @dataclass
@@ -104,39 +108,28 @@ class Note:
         assert self.text
 
 
+@virtual
 async def test_one_odd_event_neither_stops_nor_slows_the_readers() -> None:
     app = App("shop")
     notes = app.topic("notes", Note, partitions=1)
-    async with Cluster(app, nodes=1, lease_s=60):
-        publisher = notes.binding()
-        await publisher.log.append(publisher.name, 0, [Record(encode({"text": ""}))])
+    async with FaultyCluster(app) as cluster:
+        await cluster.log.append("shop.notes", 0, [Record(msgpack.encode({"text": ""}))])
         await notes.publish_many([Note("x" * 500_000), *[Note("x")] * 1000, Note("last")])
-        async for event in notes.read(start="earliest"):
-            if event.value.text == "last":
-                break
-        assert publisher.tail._page_size > 100
+        cluster.log.read = reading = AsyncMock(wraps=cluster.log.read)
+        async with aclosing(notes.read(start="earliest")) as events:
+            while (await anext(events)).value.text != "last":
+                pass
+        assert reading.await_count < 30
 
 
-def test_headers_count_towards_the_memory_of_a_consumer() -> None:
-    progress = Progress(Cursor(0))
-    for offset in range(10):
-        progress.add(Stored(offset, Record(b"", "", (("padding", "x" * 900_000),)), 0))
-    assert progress.load > 1
-
-
-async def test_a_script_wakes_the_relay_before_it_exits(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("coterie.events.relay._SWEEP_S", 3600)
-    monkeypatch.setattr("coterie.events.relay._TRIM_S", 3600)
-    monkeypatch.setattr("coterie.events.outbox._WAKE_S", 60)
-    app, seen, url = App("shop"), asyncio.Queue[int](), f"sqlite:///{tmp_path}/shop.db"
-    orders = app.topic("orders", int, partitions=1)
-    orders.subscribe(group="note")(seen.put)
-    node = Node(app, NodeConfig(engine=url, http="off", lease_s=60))
-    await node.start()
-    try:
+@virtual
+async def test_a_script_wakes_the_relay_before_it_exits() -> None:
+    app, numbers, _ = declare()
+    events = collect(numbers)
+    async with FaultyCluster(app) as cluster:
+        await asyncio.sleep(1)
         for number in range(3):
-            async with connect(app, engine=url):
-                await orders.publish(number, id=str(number))
-            assert await asyncio.wait_for(seen.get(), 60) == number
-    finally:
-        await node.close()
+            async with cluster.caller():
+                await numbers.publish(number, id=str(number))
+            await asyncio.sleep(0.1)  # The node would find it by itself only after seconds.
+            assert events[-1].value == number

@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import json
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 import pytest
+from safeguards import fails_without
+from simulation.topics.virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Event, Retry, Transaction, Unavailable
-from coterie.events.dead_letters import DeadLetter, DeadLetters
-from coterie.events.facts import facts_of, with_rates
 from coterie.events.rewinding import plan_rewind, rewind
-from coterie.ports.context import CURRENT
+from coterie.gateway.admin.topics import Letter, dead_letters, replay_dead_letters, topics
+from coterie.node import Node
 from coterie.testing import Cluster
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.01)
-
-
-async def wait_for_letters(letters: DeadLetters) -> list[DeadLetter]:
-    while not (found := [each async for each in letters.open()]):
-        await asyncio.sleep(0.01)
-    return found
+async def letters_of(node: Node, topic: str) -> list[Letter]:
+    """Return the open dead letters of a topic, once the relay has had time for them."""
+    await asyncio.sleep(5)
+    return (await dead_letters(node.runtime, topic)).dead_letters
 
 
 @dataclass
@@ -49,37 +46,37 @@ def version(tp: type, seen: list[Any]) -> App:
     return app
 
 
-@pytest.mark.parametrize("ending", ["upgrade", "rollback", "mutant: versions look alike"])
-async def test_an_old_consumer_loses_no_newer_event(ending: str, caplog: Any, monkeypatch: Any) -> None:
-    if ending.startswith("mutant"):
-        monkeypatch.setattr("coterie.events.block.fingerprint", lambda _: 0)
+@pytest.mark.parametrize("ending", ["upgrade", "rollback"])
+@virtual
+async def test_an_old_consumer_loses_no_newer_event(ending: str) -> None:
     seen: list[Any] = []
     old, new = version(Old, seen), version(New, seen)
-    async with Cluster(old, nodes=1, lease_s=60) as cluster:
+    async with Cluster(old, nodes=1) as cluster:
         await old.topics["sales"].publish(Old("book"))
         await until(lambda: seen)
         cluster.app = new
         old_node, new_node = cluster.nodes[0], await cluster.add()
-        token = CURRENT.set(new_node.call)
-        await new.topics["sales"].publish_many([New("book", 1), New("record", 2), New("book", 3)])
-        CURRENT.reset(token)
-        await until(lambda: "waits until the upgrade" in caplog.text or len(seen) > 2)
+        with cluster.on(new_node):
+            await new.topics["sales"].publish_many([New("book", 1), New("record", 2), New("book", 3)])
+        assert not await letters_of(old_node, "sales")
         if ending == "upgrade":
-            await old_node.close()
-            await until(lambda: len(seen) > 3 or seen[2:] == [Old("book")])
+            await cluster.stop(0)
+            await until(lambda: len(seen) > 3)
             assert seen == [Old("book"), Old("book"), New("record", 2), New("book", 3)]
-            return
-        if ending == "rollback":
-            await new_node.close()
-        (letter,) = await wait_for_letters(DeadLetters(old_node.runtime, old.topics["sales"]))
-        assert new.topics["sales"].decode(letter.stored.record) == New("record", 2)
+        else:
+            await cluster.stop(1)
+            await asyncio.sleep(10)
+            (letter,) = await letters_of(await cluster.add(), "sales")
+            assert json.loads(letter.value) == {"kind": "record", "price": 2}
 
 
-@pytest.mark.parametrize("broken", [False, True], ids=["as it is", "mutant: the journal is kept"])
-async def test_a_running_group_repeats_exactly_the_replayed_events(broken: bool, monkeypatch: Any) -> None:
-    monkeypatch.setattr("coterie.events.consumer._TICK_S", 3600)  # Only the journal says what is done.
-    if broken:
-        monkeypatch.setattr("coterie.events.checkpoints.forget_lost", lambda *a: asyncio.sleep(0, a[2]))
+def test_an_old_consumer_that_does_not_wait_for_the_upgrade_is_caught() -> None:
+    with fails_without("events: waiting for an upgrade"):
+        test_an_old_consumer_loses_no_newer_event(ending="upgrade")
+
+
+@virtual
+async def test_a_running_group_repeats_exactly_the_replayed_events() -> None:
     app = App("shop")
     numbers, seen = app.topic("numbers", int, key=lambda _: "k", partitions=1), app.map("seen", list[int])
 
@@ -93,17 +90,23 @@ async def test_a_running_group_repeats_exactly_the_replayed_events(broken: bool,
             await asyncio.sleep(0.01)
         return found
 
-    async with Cluster(app, nodes=1, lease_s=60) as cluster:
+    async with Cluster(app, nodes=1) as cluster:
         for number in range(4):
             await publish(number)
         await rewind(cluster.nodes[0].runtime, audit, await plan_rewind(audit, 0, 2))
-        assert await publish(4) == ([0, 1, 2, 3, 4] if broken else [0, 1, 2, 3, 2, 3, 4])
-        await cluster.nodes.pop().close()  # Now the cursor says it, and has an outbox number.
+        assert await publish(4) == [0, 1, 2, 3, 2, 3, 4]
+        await cluster.stop(0)  # It saves its progress.
         await rewind((await cluster.add()).runtime, audit, await plan_rewind(audit, 0, 4))
         assert (await publish(5))[-3:] == [4, 4, 5]
 
 
+def test_a_replay_that_skips_what_was_handled_is_caught() -> None:
+    with fails_without("events: forgetting what was rewound or lost"):
+        test_a_running_group_repeats_exactly_the_replayed_events()
+
+
 @pytest.mark.parametrize("id_", ["", "order-7"])
+@virtual
 async def test_a_dead_letter_is_replayed_once_with_its_id_and_headers(id_: str) -> None:
     app, seen = App("shop"), list[Event[int]]()
     orders, refunds, failed = (app.topic(name, int, partitions=1) for name in ("orders", "refunds", "failed"))
@@ -114,23 +117,25 @@ async def test_a_dead_letter_is_replayed_once_with_its_id_and_headers(id_: str) 
 
     for topic in (orders, refunds):
         topic.subscribe_events(group="mail", retry=Retry(attempts=1), dead_letter=failed)(handle)
-    async with Cluster(app, nodes=1, lease_s=60) as cluster:
-        runtime = cluster.nodes[0].runtime
-        letters = DeadLetters(runtime, orders)
+    async with FaultyCluster(app) as cluster:
+        (node,) = cluster.nodes
         await orders.publish(7, id=id_, headers={"tenant": "ada"})
-        (letter,) = await wait_for_letters(letters)
-        assert not [each async for each in DeadLetters(runtime, refunds).open()]
-        assert sorted(await asyncio.gather(letters.replay(letter), letters.replay(letter))) == [False, True]
-        await until(lambda: len(seen) == 2)
+        assert (len(await letters_of(node, "orders")), await letters_of(node, "refunds")) == (1, [])
+        replay = partial(replay_dead_letters, node.runtime, "orders", all_=True)
+        assert sorted(await asyncio.gather(replay(), replay())) == [0, 1]
+        assert not await letters_of(node, "orders")
+        assert len(seen) == 2
         assert (seen[1].id, seen[1].headers["tenant"]) == (seen[0].id, "ada")
         assert "error" not in seen[1].headers
-        await letters.prune()
-        assert await runtime.ports.store.get(letter.marker)
-        await failed.binding().log.trim(failed.binding().name, 0, 1)
-        await letters.prune()
-        assert not await runtime.ports.store.get(letter.marker)
+
+        kept = len(await entries(cluster.store, app))
+        assert await replay() == 0
+        await cluster.log.trim("shop.failed", 0, 1)
+        assert await replay() == 0
+        assert len(await entries(cluster.store, app)) == kept - 1, "it is resolved for as long as it is kept"
 
 
+@virtual
 async def test_a_stuck_event_shows_in_lag_age_rates_and_metrics() -> None:
     app = App("shop")
     numbers = app.topic("numbers", int, key=str, partitions=1)
@@ -140,14 +145,14 @@ async def test_a_stuck_event_shows_in_lag_age_rates_and_metrics() -> None:
         if number == 2:
             raise Unavailable("stuck")
 
-    async with Cluster(app, nodes=1, lease_s=60) as cluster:
+    async with Cluster(app, nodes=1) as cluster:
         node = cluster.nodes[0]
-        before = await facts_of(node.runtime, numbers)
+        await asyncio.sleep(1)
+        measuring = asyncio.create_task(topics(node.runtime, interval=5))
+        await asyncio.sleep(1)
         await numbers.publish_many(range(10))
-        while await audit.lag() != 1:
-            await asyncio.sleep(0.05)
-        facts = await with_rates(numbers.binding(), before, await facts_of(node.runtime, numbers), 2)
-        assert (facts.published_per_s, facts.groups[0].handled_per_s) == (5, 4.5)
+        (facts,) = await measuring
+        assert (facts.published_per_s, facts.groups[0].handled_per_s) == pytest.approx((2, 1.8), rel=0.01)
         (partition,) = facts.groups[0].partitions
         assert (partition.offset, partition.end, partition.lag, partition.node) == (2, 10, 1, node.name)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from simulation.topics.virtual import on_cluster, until
 
 from coterie import App, Event, InvalidArgument, Retry, Transaction, Unavailable
 from coterie.errors import InvalidConfiguration
@@ -60,27 +61,18 @@ async def alarm(event: Event[str]) -> None:
     seen.append(("alarm", event.value, event.id))
 
 
-@pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
-    seen.clear()
-    bad.clear()
-    away.clear()
-    # If a lease expired on a slow machine, handlers without a transaction would rightly run twice.
-    async with Cluster(app, nodes=3, lease_s=10) as cluster:
-        yield cluster
-
-
-async def until(met: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(60):
-        while not await met():
-            await asyncio.sleep(0.01)
+@pytest.fixture(autouse=True)
+def _forget() -> None:
+    for each in (seen, bad, away):
+        each.clear()
 
 
 def of(kind: str) -> list[Any]:
     return [each for each in seen if each[0] == kind]
 
 
-async def test_each_group_gets_each_event_in_the_order_of_its_key(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_each_group_gets_each_event_in_the_order_of_its_key() -> None:
     skus = [f"sku-{number}" for number in range(5)]
     await orders.publish_many(Order(sku, number) for number in range(10) for sku in skus)
     for sku in skus:
@@ -110,6 +102,7 @@ async def test_each_group_gets_each_event_in_the_order_of_its_key(cluster: Clust
     await until(lag)
 
 
+@on_cluster(app, nodes=3)
 async def test_partitions_move_when_nodes_come_and_go(cluster: Cluster) -> None:
     async def publish(first: int) -> None:
         for number in range(first, first + 20):
@@ -121,10 +114,7 @@ async def test_partitions_move_when_nodes_come_and_go(cluster: Cluster) -> None:
     await publish(20)
     await cluster.kill(0)
     await publish(40)
-    node = cluster.nodes.pop()
-    await node.drain(5.0)
-    await node.close()
-    cluster._lead()
+    await cluster.stop(-1)
     await publish(60)
 
     async def met() -> bool:
@@ -134,7 +124,8 @@ async def test_partitions_move_when_nodes_come_and_go(cluster: Cluster) -> None:
     assert [await sold.get(sku) for sku in "abcd"] == [list(range(80))] * 4
 
 
-async def test_a_bad_event_delays_only_its_key_and_goes_to_the_dead_letters(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_a_bad_event_delays_only_its_key_and_goes_to_the_dead_letters() -> None:
     bad.add(1)
     await orders.publish_many(Order("tea", number) for number in range(4))
     await orders.publish(Order("cup", 0))
@@ -151,7 +142,8 @@ async def test_a_bad_event_delays_only_its_key_and_goes_to_the_dead_letters(clus
         break
 
 
-async def test_each_dead_letter_is_read(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_each_dead_letter_is_read() -> None:
     """Whatever number the event had in its own partition."""
     bad.update((2, 3))
     skus: list[str] = []
@@ -165,10 +157,11 @@ async def test_each_dead_letter_is_read(cluster: Cluster) -> None:
     assert skus == ["tea", "tea", "cup"]
 
 
-async def test_an_outage_is_no_attempt(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_an_outage_is_no_attempt() -> None:
     away.append(True)
     await orders.publish(Order("tea", 0))
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(60)
     away.clear()
 
     async def met() -> bool:
@@ -177,10 +170,11 @@ async def test_an_outage_is_no_attempt(cluster: Cluster) -> None:
     await until(met)
 
 
-async def test_events_are_published_once_for_each_id_and_later(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_events_are_published_once_for_each_id_and_later() -> None:
     began = datetime.now(UTC)
     await asyncio.gather(*(alerts.publish("once", id="1") for _ in range(5)))
-    await alerts.publish("later", after_s=0.3)
+    await alerts.publish("later", after_s=30)
 
     async def met() -> bool:
         return len(of("alarm")) == 2
@@ -188,12 +182,13 @@ async def test_events_are_published_once_for_each_id_and_later(cluster: Cluster)
     await until(met)
     assert of("alarm")[0] == ("alarm", "once", "1")
     assert of("alarm")[1][1] == "later"
-    assert datetime.now(UTC) - began >= timedelta(seconds=0.3)
+    assert datetime.now(UTC) - began >= timedelta(seconds=30)
     with pytest.raises(InvalidArgument, match="after 0 s"):
         await alerts.publish("never", after_s=-1)
 
 
-async def test_whoever_reads_gets_all_from_where_he_begins(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_whoever_reads_gets_all_from_where_he_begins() -> None:
     await orders.publish_many(Order("tea", number) for number in range(5))
     moment = datetime.now(UTC)
     await asyncio.sleep(0.01)
@@ -212,10 +207,11 @@ async def test_whoever_reads_gets_all_from_where_he_begins(cluster: Cluster) -> 
     assert await latest == 6
 
 
-async def test_what_makes_no_sense_is_refused(cluster: Cluster) -> None:
+@on_cluster(app, nodes=3)
+async def test_what_makes_no_sense_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="not a valid str"):
         await alerts.publish(3)  # type: ignore[arg-type]
     with pytest.raises(InvalidConfiguration, match="twice"):
-        alerts.subscribe(group="alarm")(alarm.handler)
+        alerts.subscribe(group="alarm")(asyncio.Queue[str]().put)
     with pytest.raises(InvalidConfiguration, match=r"partitions of the topic .* between 1 and 1024"):
         app.topic("none", str, partitions=-1)

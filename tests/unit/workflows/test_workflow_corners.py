@@ -187,7 +187,7 @@ class Desk:
     async def order(self) -> None:
         effects.append("order")
         await stubborn.start(after_s=3600)
-        raise Unavailable("the printer is away", outcome=Outcome.NOT_APPLIED)
+        await stubborn.handle("never started").result()
 
 
 desk = app.client(Desk)
@@ -195,7 +195,7 @@ desk = app.client(Desk)
 
 @on_cluster(app)
 async def test_code_that_has_started_a_run_does_not_count_as_safe_to_retry() -> None:
-    with pytest.raises(Unavailable) as caught:
+    with pytest.raises(NotFound) as caught:
         await desk.order()
     assert (caught.value.outcome, effects) == (Outcome.UNKNOWN, ["order"])
 
