@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Iterator
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,6 @@ import pytest
 from traced_shop import SAMPLED, SPAN, TRACE, TREE, Collector, counted, finished, outline, plain, shop, until
 
 from coterie.kernel.telemetry import otlp
-from coterie.kernel.telemetry.spans import Link, SpanData, SpanEvent
 
 DROPPED = "coterie_spans_dropped_total"
 
@@ -94,50 +92,6 @@ async def test_spans_for_a_collector_that_is_away_are_counted_and_stay_on_the_no
             response = await client.post("/Shop/tip", json={"sku": "tea"})
             await until(lambda: counted(nodes[2], DROPPED) == {"export_failed": 1})
             assert len((await finished(nodes[0], response.headers["x-request-id"])).rows) == 4
-
-
-def test_the_quick_encoding_equals_that_of_the_sdk_which_takes_over_if_its_client_changes(
-    collector: Collector, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from coterie.kernel.telemetry.otlp_spans import SpanSender
-
-    extras = (
-        {},
-        {},
-        {"error": "Bug"},
-        {"links": (Link(TRACE, SPAN),)},
-        {"events": (SpanEvent(1, "retry", {}),)},
-    )
-    batch = [
-        (
-            SpanData(
-                TRACE,
-                f"{n:016x}",
-                parent,
-                "A/b",
-                kind,
-                "a",
-                n,
-                {"rpc.method": "A/b", "n": n % 3},
-                duration_s=0.5,
-                **extra,
-            ),
-            state,
-        )
-        for n, (extra, parent, kind, state) in enumerate(
-            product(extras, ("", SPAN), ("client", "server"), (None, "a=1")), 1
-        )
-    ]
-    sender = SpanSender(otlp.resource("shop", "a"))
-    with monkeypatch.context() as patched:
-        patched.setattr(sender._exporter, "export", None)
-        assert sender.send(batch)
-    quick, collector.spans = collector.spans, []
-    monkeypatch.setattr(sender, "encode", None)
-    assert sender.send(batch)
-    sender.close()
-    assert len(quick) == len(batch)
-    assert sorted(quick, key=lambda each: each[1].span_id) == collector.spans
 
 
 @pytest.mark.parametrize(

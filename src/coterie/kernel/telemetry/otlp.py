@@ -116,16 +116,27 @@ class SpanExport:
             _log.exception("traces are not exported: check the OTEL_EXPORTER_OTLP_* variables")
 
     def _export(self, described: Resource) -> None:
-        from .otlp_spans import SpanSender
+        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+        from opentelemetry.sdk.trace.export import SpanExportResult
 
-        sender = SpanSender(described)
+        from .otel import readable
+
+        def send(batch: list[tuple[SpanData, str | None]]) -> bool:
+            """Return whether the collector took the batch. Blocks while the exporter retries."""
+            try:
+                spans = [readable(span, state, described) for span, state in batch]
+                return exporter.export(spans) is SpanExportResult.SUCCESS
+            except ValueError:  # An id or a text cannot be encoded.
+                return False
+
+        exporter = OTLPSpanExporter()
         while not self._abandoned and (self.queue or not self._closing):
             if len(self.queue) < self._batch and not self._closing:
                 self._wake.wait(self._delay_s)
                 self._wake.clear()
             batch = [self.queue.popleft() for _ in range(min(self._batch, len(self.queue)))]
-            if not batch or sender.send(batch):
+            if not batch or send(batch):
                 self.exported += len(batch)
             else:
                 self._dropped.add(("export_failed",), len(batch))
-        sender.close()
+        exporter.shutdown()  # type: ignore[no-untyped-call]
