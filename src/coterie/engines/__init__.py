@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from importlib import import_module
+from importlib.metadata import entry_points
 from pkgutil import resolve_name
 from typing import Any
 
@@ -44,8 +45,6 @@ def all_engines() -> Iterator[EngineDescriptor]:
     """Yield the descriptors of Coterie's own engines, then of those that other packages add."""
     for name in _BUILT_IN:
         yield import_module(f"{__name__}.{name}").ENGINE
-    from importlib.metadata import entry_points  # slow to import, and seldom needed
-
     for point in entry_points(group=__name__):
         yield point.load()
 

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
+from ..gateway.admin.cluster import node_statuses
 from ..gateway.admin.facts import NodeStatus
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..ports.context import CURRENT
@@ -27,8 +28,6 @@ class Connection:
 
     async def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
         """Ask every member how it is; those that do not answer within `timeout_s` are listed as well."""
-        from ..gateway.admin.cluster import node_statuses
-
         return await node_statuses(self.runtime, timeout_s=timeout_s)
 
 

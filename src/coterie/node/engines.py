@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from ..engines import engines_that_outlive, find_engine, find_storage, load
 from ..engines.tcp import TcpWire, WireConfig
@@ -32,13 +32,12 @@ from ..ports import (
 )
 from ..ports.external import ExternalTopic
 from ..ports.queue import Queue
+from ..ports.tls import Credentials
+from ..security.pki.credentials import FileCredentials, KeyCredentials
 from ..state.strong import Database
 from .blocks import blocks_of
 from .moved import serve_moved
 from .moved_log import serve_moved_log
-
-if TYPE_CHECKING:
-    from ..ports.tls import Credentials
 
 __all__ = [
     "Opened",
@@ -67,12 +66,8 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
     directory = config.certificate_directory(app)
     peers, members = (each.replace(",", " ").split() for each in (config.tls_peers, config.tls_members))
     if config.certificates or peers or members or (directory / "tls.crt").exists():
-        from ..security.pki.credentials import FileCredentials
-
         return FileCredentials(directory.absolute(), peers, members=members, clock=clock)
     if config.cluster_key:
-        from ..security.pki.credentials import KeyCredentials
-
         name = config.name or socket.gethostname()
         return KeyCredentials(config.cluster_key, app, name, clock=clock, entropy=entropy)
     if config.tls == "always":

@@ -7,8 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from ..gateway import Gateway, HttpServer
 from ..kernel import Runtime
 from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
+from ..kernel.telemetry.exemplars import with_exemplars
 from ..kernel.telemetry.history import (
     DETAIL,
     FRAME_S,
@@ -26,7 +28,6 @@ from ..ports.usage import Usage, queues_of
 from ..version import __version__
 
 if TYPE_CHECKING:
-    from ..gateway import Gateway, HttpServer
     from ..kernel.telemetry.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
@@ -40,8 +41,8 @@ class NodeMetrics:
     """The metrics of all parts of a node. `is_ready` says whether the node should get traffic."""
 
     def __init__(self, runtime: Runtime, is_ready: Callable[[], bool]) -> None:
-        self.gateway: Gateway | None = None
-        self.server: HttpServer | None = None
+        self._gateway: Gateway | None = None
+        self._server: HttpServer | None = None
         self._runtime = runtime
         self._is_ready = is_ready
         self._monotonic = runtime.ports.clock.monotonic
@@ -87,6 +88,10 @@ class NodeMetrics:
             finally:
                 await asyncio.to_thread(self._export.close, _FLUSH_S)
 
+    def include(self, gateway: Gateway, server: HttpServer | None = None) -> None:
+        """Report on a gateway too. It opens after the node, and has no server if it is mounted in one."""
+        self._gateway, self._server = gateway, server
+
     def collect(self, gateway: Iterable[Family] = ()) -> list[Family]:
         """Return all metrics of the node, including those of a `gateway`."""
         families = [*red_families(self._readings()), *self._runtime.collect(), *self._own(), *self._engines()]
@@ -96,8 +101,6 @@ class NodeMetrics:
         if self._export is not None:
             families.append(self._export.pushes.family())
         if (tracer := self._runtime.operations.tracer) is not None:
-            from ..kernel.telemetry.exemplars import with_exemplars
-
             families = list(with_exemplars(families, tuple(tracer.buffer.latest)))
         overflow = counter(
             "coterie_metric_overflows_total",
@@ -154,7 +157,7 @@ class NodeMetrics:
 
     def _queues(self) -> list[Usage]:
         engines = [part for each in self._runtime.ports.engines for part in (each, each.store, each.log)]
-        queues = queues_of(*self._runtime.blocks, *engines, self.gateway, self.server)
+        queues = queues_of(*self._runtime.blocks, *engines, self._gateway, self._server)
         emptiest_first = sorted(queues, key=attrgetter("ratio"))
         return list({(each.queue, each.name): each for each in emptiest_first}.values())
 
@@ -184,7 +187,7 @@ class NodeMetrics:
 
     def _push(self) -> None:
         if self._export is not None and self._started:
-            families = self.collect(() if self.gateway is None else self.gateway.collect())
+            families = self.collect(() if self._gateway is None else self._gateway.collect())
             self._export.push(families, self._runtime.ports.clock.time())
 
     async def _detail(self, period: Period) -> Detail | None:

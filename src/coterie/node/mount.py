@@ -6,20 +6,20 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ..calls.services import ServiceDeclarations
+from ..gateway import Gateway, GatewayConfig, create_asgi
+from ..gateway.problems import PROBLEM_HEADERS, problem_of
+from ..gateway.sessions import resume_session
 from ..kernel import NodeConfig
 from ..kernel.sessions.session import Sessions
 from ..kernel.telemetry.log_output import configure
 from ..ports.context import CURRENT, Call
 from .node import Node
 from .settings import resolve
-
-if TYPE_CHECKING:
-    from ..gateway import Gateway
 
 __all__ = ["MountedNode", "asgi"]
 
@@ -103,8 +103,6 @@ class MountedNode:
 
     async def _run(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
         """Run a request. Answer an error that the program declares, or that is one of Coterie's."""
-        from ..gateway.problems import PROBLEM_HEADERS, problem_of
-
         begun = scope["type"] != "http"
 
         async def sending(message: MutableMapping[str, Any]) -> None:
@@ -114,8 +112,6 @@ class MountedNode:
 
         try:
             if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
-                from ..gateway.sessions import resume_session
-
                 session, send = resume_session(sessions, scope, send)
                 CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=session))
             await app(scope, receive, sending)
@@ -142,12 +138,11 @@ class MountedNode:
                 node = Node(self._app, config)
                 await node.start()
                 self._node, self._call = node, node.call
-                self._gateway = node.metrics.gateway = self._open_gateway(node)
+                self._gateway = self._open_gateway(node)
+                node.metrics.include(self._gateway)
             return self._gateway
 
     def _open_gateway(self, node: Node) -> Gateway:
-        from ..gateway import GatewayConfig, create_asgi
-
         config = GatewayConfig.from_table(self._config.gateway, token=self._config.http_token)
         return create_asgi(node, config, clock=node.clock, runtime=node.runtime)
 

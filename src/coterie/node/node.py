@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from ..calls.services import (
     Dispatcher,
@@ -16,12 +16,16 @@ from ..calls.services import (
     ServiceDeclarations,
     ServiceSpec,
 )
+from ..edge import Edge
+from ..edge.block import EdgeBlock
 from ..errors import CoterieError, Outcome, Unavailable
 from ..events.publishing import Publisher
 from ..events.reading import Tail
 from ..events.topic import Subscription, Topic
+from ..gateway import GatewayConfig, HttpServer
 from ..gateway.admin.facts import NodeFacts
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
+from ..kernel.sessions.session import Session
 from ..kernel.settings.addresses import advertised_http
 from ..kernel.telemetry import Family
 from ..ports import Clock, Entropy
@@ -29,11 +33,6 @@ from ..ports.context import CURRENT, Call, Metadata
 from ..version import __version__
 from .metrics import NodeMetrics
 from .opening import open_runtime
-
-if TYPE_CHECKING:
-    from ..edge import Edge
-    from ..gateway import HttpServer
-    from ..kernel.sessions.session import Session
 
 __all__ = ["Node"]
 
@@ -114,13 +113,11 @@ class Node:
             raise
 
     async def _start_http(self) -> None:
-        from ..gateway import GatewayConfig, HttpServer
-
         config = GatewayConfig.from_table(
             self.config.gateway, address=self.config.http, token=self.config.http_token
         )
         self._http = HttpServer(self, config, clock=self.clock, runtime=self.runtime)
-        self.metrics.gateway, self.metrics.server = self._http.gateway, self._http
+        self.metrics.include(self._http.gateway, self._http)
         await self._http.start()
         self._stack.push_async_callback(self._http.close)
         address = advertised_http(self._http.address, self.config.advertise)
@@ -219,8 +216,6 @@ class Node:
     @property
     def edge(self) -> Edge:
         """The link of an edge node to its centre. Raises `LookupError` on other nodes."""
-        from ..edge.block import EdgeBlock
-
         return self.runtime.block(EdgeBlock).edge
 
     def facts(self) -> NodeFacts:

@@ -11,6 +11,7 @@ import msgspec
 from ..errors import CoterieError
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..ports import Clock, Entropy
+from ..ports.system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
 from .engines import (
     Opened,
@@ -21,6 +22,7 @@ from .engines import (
     open_topics,
     open_wire,
 )
+from .offline import OfflineStart
 
 __all__ = ["open_runtime"]
 
@@ -74,8 +76,6 @@ async def _open_ports(
     app: Declarations, config: NodeConfig, given: Ports | None, stack: AsyncExitStack, *, node: bool
 ) -> Ports:
     if given is None:
-        from ..ports.system import SystemClock, SystemEntropy
-
         clock: Clock = SystemClock()
         entropy: Entropy = SystemEntropy()
         credentials = open_credentials(app.name, config, clock=clock, entropy=entropy)
@@ -92,8 +92,6 @@ async def _open_ports(
 
     if not node or config.edge or "replication" not in app.features:
         return given or build(**(await connect(stack))._asdict())
-    from .offline import OfflineStart
-
     start = OfflineStart(app, config, entropy, connect)
     stack.push_async_callback(start.close)
     return build(**(await start.open())._asdict(), connected=None if start.opened else start.connected)

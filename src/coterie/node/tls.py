@@ -1,4 +1,4 @@
-"""Mutual TLS as a node runs it. Only a node with a cluster key or certificates loads this module."""
+"""Mutual TLS as a node runs it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class TlsBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.credentials: NodeCredentials = cast("NodeCredentials", runtime.ports.credentials)
-        self.credentials.registered_at = self._registered_at
+        self.credentials.expect("members", self._registered_at)
 
     def _registered_at(self, address: str) -> list[str]:
         members = self.runtime.block(MembershipBlock).members

@@ -60,14 +60,12 @@ class ExportBlock(Block):
 
     async def open(self) -> None:
         if (credentials := self._credentials) is not None:
-            members_at = credentials.registered_at
             providers = [(each, _identity_of(each.provider, credentials)) for each in self._routes]
             # Only the app that we mean may answer at an address, so that no peer can pose as another.
-            credentials.registered_at = lambda address: (
-                members_at(address)
-                or [identity for route, identity in providers if address in route]
-                or credentials.members
+            credentials.expect(
+                "providers", lambda at: [identity for route, identity in providers if at in route]
             )
+            credentials.expect("unregistered", lambda _: credentials.members)
         if self.runtime.node and "warning" in self.status():
             _log.warning("%s. If its team should not have that, run `coterie ca init`", _NOT_ISOLATED)
         for route in self._routes:

@@ -107,10 +107,7 @@ class Permissions:
         metadata = (call or CURRENT.get()).metadata
         who = None if metadata is None else metadata.principal
         if who is not None and who.kind != "node":
-            cached, held = self._cache.get(who.name, _MISS)  # As `_held_by`, without the call.
-            if (held if cached == who else self._held_by(who)).isdisjoint(
-                rule.who
-            ) and MEMBERS not in rule.who:
+            if MEMBERS not in rule.who and self._held_by(who).isdisjoint(rule.who):
                 self._deny(who, action, target, f"that needs {rule}")
             if rule.when and not self._meets(
                 rule.when, Question(who, action, target, key or None, arguments())

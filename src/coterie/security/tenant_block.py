@@ -25,6 +25,7 @@ from ..kernel.telemetry import Counter, Family
 from ..kernel.tenancy import Budgets, Quota, Quotas
 from ..ports.background import Background
 from ..ports.repeats import Repeats
+from ..state.merged.block import ReplicationBlock
 from ..state.strong import StrongMap
 from ..state.strong.maps import MapBinding
 
@@ -139,8 +140,6 @@ class TenantBlock(Block):
                     async for page in pages(runtime.ports.store, prefix):
                         stored += sum(len(entry.key) + len(entry.value) for entry in page)
             if "replication" in runtime.app.features and not runtime.config.edge:
-                from ..state.merged.block import ReplicationBlock
-
                 stored += await runtime.block(ReplicationBlock).stored_bytes(tenant)
         usage.stored, usage.written, usage.measured_at = stored, usage.written - written, self._time()
         # A tenant that is full and keeps trying must not keep the engine busy with scans.

@@ -143,7 +143,7 @@ async def test_other_apps_need_to_be_named(wires: Wires, pki: Pki) -> None:
 async def test_a_member_cannot_answer_for_another(wires: Wires, pki: Pki) -> None:
     await wires.listen(credentials=pki.host("thief"))
     client = pki.host("client")
-    client.registered_at = lambda address: ["the dead node"]
+    client.expect("members", lambda address: ["the dead node"])
     await refused(wires, wires.channel(credentials=client), "thief answers at the address of the dead node")
 
 

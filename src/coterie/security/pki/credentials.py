@@ -39,6 +39,9 @@ _NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
 _SLOW_KEY_SHARES = bytes.fromhex("0033 0067 0065 0018"), bytes.fromhex("0033 008b 0089 0019")
 """How the extension `key_share` begins if it holds only P-384, or only P-521 (RFC 8446, section 4.2.8)."""
 
+Directory = Callable[[str], Collection[str]]
+"""Returns the identities that are registered at an address, or patterns for them."""
+
 
 def node_identity(cluster: str, app: str, name: str) -> str:
     """Return the SPIFFE ID of a node."""
@@ -65,8 +68,7 @@ class NodeCredentials:
         self.identity = identity
         self.watchers: dict[Callable[[], None], None] = {}
         self.denied: frozenset[str] = frozenset()
-        self.registered_at: Callable[[str], Collection[str]] = lambda address: ()
-        """Returns the identities of the members that are registered at an address, or patterns for them."""
+        self._directories: dict[str, Directory] = {}
         self.current: Contexts | None = None
         """None until TLS is first used."""
         self._clock = clock
@@ -104,6 +106,14 @@ class NodeCredentials:
         expected = self.registered_at(address) if address else ()
         if expected and not any(name == each or fnmatchcase(name, each) for each in expected):
             raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
+
+    def expect(self, kind: str, directory: Directory) -> None:
+        """Look up in `directory` who may answer at an address. It replaces an earlier one of that `kind`."""
+        self._directories[kind] = directory
+
+    def registered_at(self, address: str) -> Collection[str]:
+        """Return who may answer at an address, by the first directory that knows it; empty if none does."""
+        return next(filter(None, (directory(address) for directory in self._directories.values())), ())
 
     def out_of_date(self, certificate: Certificate) -> str:
         """Return why a certificate is not valid at this time; empty if it is."""
