@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import httpx
-from mutation import fails_with_mutant as fails_with_mutant  # noqa: PLC0414
 
 from coterie import ANYONE, App, Role, allow, principal
 from coterie.node import Node, NodeConfig

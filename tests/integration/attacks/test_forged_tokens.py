@@ -16,14 +16,13 @@ import httpx
 import pytest
 import uvloop
 from aiohttp.test_utils import RawTestServer
-from guarded_shop import audited, bearer, fails_with_mutant, served
+from guarded_shop import audited, bearer, served
 from identity_provider import NEW, OLD, Provider, forgeries
+from safeguards import fails_without
 
 from coterie import Principal
 from coterie.errors import InvalidConfiguration
 from coterie.gateway import GatewayConfig, https
-from coterie.gateway.authentication import AuthenticatingAccess
-from coterie.gateway.oidc import Issuer
 from coterie.gateway.tickets import Ticket
 from coterie.security.api_keys import ApiKeys
 from coterie.testing.lab.tls import make_certificates
@@ -202,16 +201,16 @@ ROTATION, KEYS = test_keys_rotate_and_the_issuer_may_be_away, test_api_keys_and_
 
 
 @pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
+    ("test", "safeguard"),
     [
-        (test_each_forgery_is_refused_with_its_reason, Issuer.verify, ", **expected}", "}"),
-        (ROTATION, Issuer._refresh, "self._verified.clear()", "pass"),
-        (ROTATION, Issuer.authenticate, "found[1] <= self._clock.time()", "False"),
-        (KEYS, ApiKeys.verify, "_digest(text)", "key.digest"),
-        (KEYS, AuthenticatingAccess.authorize, "permissions.check(", "("),
-        (test_topics_and_tickets_obey_the_rule, AuthenticatingAccess.ticket_keys, "self._ticket_key + ", ""),
+        (test_each_forgery_is_refused_with_its_reason, "audience of tokens"),
+        (ROTATION, "withdrawal of signing keys"),
+        (ROTATION, "expiry of cached tokens"),
+        (KEYS, "secret of API keys"),
+        (KEYS, "closed by default"),
+        (test_topics_and_tickets_obey_the_rule, "secret of tickets"),
     ],
 )
-async def test_a_broken_safeguard_is_noticed(test: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_safeguard_is_noticed(test: Any, safeguard: str) -> None:
+    with fails_without(safeguard):
         await test()

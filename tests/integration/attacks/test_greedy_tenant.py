@@ -11,7 +11,8 @@ from typing import Any
 
 import httpx
 import pytest
-from guarded_shop import bearer, fails_with_mutant
+from guarded_shop import bearer
+from safeguards import fails_without
 
 from coterie import (
     App,
@@ -21,20 +22,15 @@ from coterie import (
     Quota,
     RateLimited,
     Role,
-    StrongMap,
-    Topic,
     Transaction,
     acting_as,
     as_tenant,
     step,
 )
 from coterie.errors import TooLarge
-from coterie.events.reading import Reader
 from coterie.kernel.reading import read_all
-from coterie.kernel.tenancy import tenant_prefix
 from coterie.node import Node, NodeConfig
 from coterie.security.api_keys import ApiKeys
-from coterie.security.tenant_block import TenantBlock
 from coterie.testing import Cluster
 
 app = App("saas")
@@ -197,22 +193,16 @@ async def test_the_tenant_follows_work_through_workflows_and_handlers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
+    ("test", "safeguard"),
     [
-        (test_guessing_keys_reaches_nothing, StrongMap._binding, "if self.per_tenant", "if False"),
-        (test_guessing_keys_reaches_nothing, tenant_prefix, "quoted(who.tenant)", "who.tenant"),
-        (test_a_tenant_follows_only_its_own_events, Reader._take, "self._owner", "''"),
-        (test_a_tenant_follows_only_its_own_events, Topic.publish, "tenant_prefix(self) + ", ""),
-        (
-            test_a_flood_is_limited_across_nodes,
-            TenantBlock._take,
-            "acquire(tenant,",
-            "acquire(self.runtime.id,",
-        ),
-        (test_slow_calls_leave_room_for_others, TenantBlock._enter, "<= running", "< 0"),
-        (test_a_tenant_cannot_fill_the_disk, TenantBlock._measure, "stored += sum", "stored *= sum"),
+        (test_guessing_keys_reaches_nothing, "prefix of each tenant"),
+        (test_guessing_keys_reaches_nothing, "quoting of tenants"),
+        (test_a_tenant_follows_only_its_own_events, "prefix of each tenant"),
+        (test_a_flood_is_limited_across_nodes, "rate of a tenant in the cluster"),
+        (test_slow_calls_leave_room_for_others, "calls of a tenant in flight"),
+        (test_a_tenant_cannot_fill_the_disk, "stored bytes of a tenant"),
     ],
 )
-async def test_a_broken_defence_is_noticed(test: Any, function: Any, old: str, new: str, site: Site) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_defence_is_noticed(test: Any, safeguard: str, site: Site) -> None:
+    with fails_without(safeguard):
         await test(site)

@@ -9,9 +9,10 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
-from guarded_shop import fails_with_mutant
+from safeguards import fails_without
 
 from coterie import (
     ANYONE,
@@ -27,11 +28,11 @@ from coterie import (
     principal,
 )
 from coterie.errors import InvalidConfiguration
+from coterie.kernel.detection import DetectionBlock
 from coterie.node import Node, NodeConfig
 from coterie.node.compatibility import compare
 from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
-from coterie.security.exports import ExportBlock, _Guard, _identity_of
 from coterie.security.pki.authority import Authority, host_key
 
 PARTNER = Role("partner")
@@ -115,9 +116,9 @@ async def test_a_caller_is_its_app_whoever_it_claims_to_be(company: Company) -> 
 
 
 async def test_nothing_else_is_reachable(company: Company) -> None:
-    node, web = (await company.serve(billing())).runtime, App("web")
     gossip: list[bytes] = []
-    node.on_datagram = lambda body, _: gossip.append(body)
+    with patch.object(DetectionBlock, "datagram", lambda _block, body, _peer: gossip.append(body)):
+        node, web = (await company.serve(billing())).runtime, App("web")
     client = web.client(Billing, app="billing", version="1.2", at=node.address)
     public = web.client(Public, app="billing", version="1.2", at=node.address)
     async with web.connect(config=company.config("web")) as connection:
@@ -206,26 +207,19 @@ def test_mistakes_in_contracts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
+    ("test", "safeguard"),
     [
-        (test_a_caller_is_its_app_whoever_it_claims_to_be, _Guard._admit, ", principal=who", ""),
-        (test_a_caller_is_its_app_whoever_it_claims_to_be, _Guard._for_tenant, "FOR_TENANTS)", "'') or 1"),
-        (test_nothing_else_is_reachable, _Guard._principal, "certified[1]", "claimed"),
-        (
-            test_a_foreign_identity_is_neither_a_member_nor_an_app,
-            _Guard._principal,
-            "self._is_member",
-            "bool",
-        ),
-        (test_nothing_else_is_reachable, _Guard._admit, "self._permissions.check", ""),
-        (test_nothing_else_is_reachable, _Guard._admit, "self._is_member(request.identity)", "True"),
-        (test_nothing_else_is_reachable, _Guard.handlers, "self._is_member", "bool"),
-        (test_an_app_cannot_pose_as_the_provider, _identity_of, "{domain[0]}", "spiffe://*/"),
-        (test_an_app_cannot_pose_as_the_provider, ExportBlock.open, "or credentials.members", ""),
+        (test_a_caller_is_its_app_whoever_it_claims_to_be, "principal of another app"),
+        (test_a_caller_is_its_app_whoever_it_claims_to_be, "tenant of another app"),
+        (test_nothing_else_is_reachable, "name of another app"),
+        (test_a_foreign_identity_is_neither_a_member_nor_an_app, "name of another app"),
+        (test_nothing_else_is_reachable, "closed by default"),
+        (test_nothing_else_is_reachable, "only exports for other apps"),
+        (test_nothing_else_is_reachable, "datagrams of members only"),
+        (test_an_app_cannot_pose_as_the_provider, "trust domain of a provider"),
+        (test_an_app_cannot_pose_as_the_provider, "members at unregistered addresses"),
     ],
 )
-async def test_a_broken_defence_is_noticed(
-    test: Any, function: Any, old: str, new: str, company: Company
-) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_defence_is_noticed(test: Any, safeguard: str, company: Company) -> None:
+    with fails_without(safeguard):
         await test(company)

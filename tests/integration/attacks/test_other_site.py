@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import httpx
 import pytest
-from guarded_shop import audited, bearer, fails_with_mutant, served
+from guarded_shop import audited, bearer, served
+from safeguards import fails_without
 
 from coterie import Principal
-from coterie.gateway.authentication import AuthenticatingAccess
-from coterie.gateway.login import Login
 from coterie.security.api_keys import ApiKeys
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Of the provider's dependencies.
@@ -106,14 +104,14 @@ async def test_nobody_is_logged_in_with_the_attackers_code(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(
-    ("function", "old", "new"),
+    "safeguard",
     [
-        (AuthenticatingAccess.authenticate, "_is_same_site(exchange)", "True"),
-        (Login.answer, "exchange.headers", "{}"),
-        (Login._use_link, "consume=True", "consume=False"),
-        (Login._log_out, "consume=True", "consume=False"),
+        "same-site sessions",
+        "same-site logins",
+        "single use of login links",
+        "end of a session at the logout",
     ],
 )
-async def test_a_broken_safeguard_is_noticed(function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_safeguard_is_noticed(safeguard: str) -> None:
+    with fails_without(safeguard):
         await test_a_session_is_useless_to_other_sites()

@@ -10,14 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from guarded_shop import fails_with_mutant
+from safeguards import fails_without
 
 from coterie import (
     App,
     EncryptionKeys,
     Retry,
-    StrongMap,
-    Topic,
     Transaction,
     Unavailable,
     as_tenant,
@@ -31,9 +29,8 @@ from coterie.kernel.results import EncryptedResults
 from coterie.node.compatibility import compare
 from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
-from coterie.security.rekey import _Rekeying, rekey
+from coterie.security.rekey import rekey
 from coterie.testing import Cluster
-from coterie.work.workflows.payloads import Payloads
 
 OLD, NEW, OWN = "o" * 32, "n" * 32, "t" * 32
 
@@ -296,20 +293,19 @@ def test_the_command(
 
 
 @pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
+    ("test", "safeguard"),
     [
-        (test_the_files_show_keys_but_no_values, StrongMap.put, "if self._guarded", "if False"),
-        (test_the_files_show_keys_but_no_values, StrongMap.encode, "if self._guarded", "if False"),
-        (test_the_files_show_keys_but_no_values, Topic.outgoing, "self.encrypt is not None", "False"),
-        (test_stored_results_are_encrypted_too, EncryptedResults.keep, "not value", "True"),
-        (test_plaintext_in_the_engine_is_refused, EncryptionKeys.decrypt, "self.accept_plaintext", "True"),
-        (test_plaintext_in_the_engine_is_refused, Payloads.read, "self._encryption is None and ", ""),
-        (test_rekey_loses_no_write, _Rekeying._rewrite, "(unchanged,)", "()"),
-        (test_a_missing_key_loses_nothing, Topic._decrypted, "raise Unavailable", "raise InvalidArgument"),
+        (test_the_files_show_keys_but_no_values, "encryption of maps"),
+        (test_the_files_show_keys_but_no_values, "encryption of topics"),
+        (test_stored_results_are_encrypted_too, "encryption of results"),
+        (test_plaintext_in_the_engine_is_refused, "refusal of plaintext"),
+        (test_plaintext_in_the_engine_is_refused, "refusal of plaintext in runs"),
+        (test_rekey_loses_no_write, "checks of rekey"),
+        (test_a_missing_key_loses_nothing, "waiting for a missing key"),
     ],
 )
 async def test_a_broken_defence_is_noticed(
-    test: Any, function: Any, old: str, new: str, *, clinic: Clinic, caplog: pytest.LogCaptureFixture
+    test: Any, safeguard: str, clinic: Clinic, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with fails_with_mutant(function, old, new):
+    with fails_without(safeguard):
         await test(*(clinic, caplog)[: test.__code__.co_argcount])

@@ -6,14 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
-from guarded_shop import fails_with_mutant
+from safeguards import fails_without
 
-from coterie import App, Workflow, as_tenant, idempotency_key, idempotent, principal, sleep, step
+from coterie import App, as_tenant, idempotency_key, idempotent, principal, sleep, step
 from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, NotFound, PermissionDenied
 from coterie.node.compatibility import compare
-from coterie.state.coordination.names import scoped
 from coterie.testing import Cluster
-from coterie.work.workflows.run import Run
 
 app = App("saas")
 one_each = app.queue("one-each", per_key=1)
@@ -127,18 +125,13 @@ def test_per_tenant_cannot_change_unnoticed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
+    ("test", "safeguard"),
     [
-        (
-            test_each_tenant_has_its_own_run_ids_and_idempotency_keys,
-            Workflow.id_prefix,
-            "self.per_tenant",
-            "0",
-        ),
-        (test_a_parent_cancels_its_tenant_s_child, Run.interrupted, "call.function.per_tenant", "False"),
-        (test_each_tenant_has_its_own_locks, scoped, "tenant-{kind}", "{kind}"),
+        (test_each_tenant_has_its_own_run_ids_and_idempotency_keys, "run ids of each tenant"),
+        (test_a_parent_cancels_its_tenant_s_child, "tenant of a child run"),
+        (test_each_tenant_has_its_own_locks, "locks of each tenant"),
     ],
 )
-async def test_a_broken_defence_is_noticed(test: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_defence_is_noticed(test: Any, safeguard: str) -> None:
+    with fails_without(safeguard):
         await test()

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from guarded_shop import app, audited, fails_with_mutant, served
+from guarded_shop import app, audited, served
+from safeguards import fails_without
 
 from coterie import Principal, Unavailable
 from coterie.cli.main import main
@@ -196,17 +197,16 @@ def test_commands_are_recorded_first_even_from_a_program_without_rules(
 
 
 @pytest.mark.parametrize(
-    ("attack", "function", "old", "new"),
+    ("attack", "safeguard"),
     [
-        ("edit", AuditLog.verify, "found != expected", "False"),
-        ("behead", AuditLog.verify, "expected != START", "False"),
-        ("behead", AuditLog.verify, " - MIN_AUDIT_S", ""),
-        ("truncate", AuditLog.verify, "if missing:", "if False:"),
-        ("rebuild", PermissionBlock._witness, "found[1].previous != seen.digest", "False"),
+        ("edit", "digests of the audit log"),
+        ("behead", "least age of trimmed links"),
+        ("truncate", "checkpoints of the audit log"),
+        ("rebuild", "witness of the audit log"),
     ],
 )
 async def test_a_broken_safeguard_is_noticed(
-    attack: str, function: Any, old: str, new: str, caplog: pytest.LogCaptureFixture
+    attack: str, safeguard: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with fails_with_mutant(function, old, new):
+    with fails_without(safeguard):
         await test_every_way_to_wipe_shows(attack, caplog)

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from mutation import mutate
+from safeguards import switch_off
 
 from coterie import (
     App,
@@ -23,12 +23,11 @@ from coterie import (
     idempotent,
     principal,
 )
-from coterie.calls.services import ledger
 from coterie.engines.memory.watches import MemoryWatch
 from coterie.kernel import Runtime
 from coterie.node import NodeConfig, connect
 from coterie.ports.store import Batch
-from coterie.security.rekey import _Rekeying, rekey
+from coterie.security.rekey import rekey
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -137,16 +136,13 @@ async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
 
 
 SCENARIOS = {"operator": rekeying, "provider": exporting}
-MUTANTS = {
-    "operator": (_Rekeying._rewrite, "(unchanged,)", "()"),
-    "provider": (ledger._scope, "call is None or", "True or"),
-}
+MUTANTS = {"operator": "checks of rekey", "provider": "idempotency keys of each principal"}
 
 
 def dying(victim: str, mutant: bool) -> Any:
     async def scenario(world: World) -> int:
         if mutant:
-            mutate(*MUTANTS[victim])
+            switch_off(MUTANTS[victim])
         engine = StandIn(world)
         await engine.start()
         return (await SCENARIOS[victim](world, engine, victim)).commits

@@ -19,23 +19,20 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from mutation import mutate
+from safeguards import switch_off
 from tls_scenarios import FAULTS, LIFETIME_S, NODES, Cluster, app
 
-from coterie import CoterieError, EncryptionKeys, Principal, Quota, Role, StrongMap, allow
+from coterie import CoterieError, EncryptionKeys, Principal, Quota, Role, allow
 from coterie.engines.tcp import TcpWire, WireConfig
-from coterie.engines.tcp.tls import TlsStream
 from coterie.errors import Outcome
 from coterie.kernel.reading import read_all
-from coterie.kernel.tenancy import tenant_prefix
 from coterie.node import connect
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.api_keys import ApiKeys
 from coterie.security.pki.authority import Authority
-from coterie.security.pki.credentials import FileCredentials, NodeCredentials, node_identity
+from coterie.security.pki.credentials import FileCredentials, node_identity
 from coterie.security.pki.revocation import deny
-from coterie.security.tenant_block import TenantBlock
 from coterie.testing.simulation import Violation, World
 
 SECRET = "gold bars"
@@ -218,21 +215,17 @@ async def post(node: str, key: str, what: str) -> bytes:
     return await send(node, 80, f"POST /Vault/swap HTTP/1.0\r\n{head}\r\n\r\n{body}".encode())
 
 
-MUTANTS = {  # By what the oracle must report.
-    "'expired' was executed": (NodeCredentials.out_of_date, "now > certificate.not_after", "False"),
-    "'premature' was executed": (NodeCredentials.out_of_date, "now < certificate.not_before", "False"),
-    "'other-app' was executed": (NodeCredentials.check, "self._accepted", "'*'"),
-    "'stolen' was executed": (TlsStream.check, "self.credentials.check(self.peer)", "pass"),
-    "which was for": (NodeCredentials.check, "if expected and", "if False and"),
-    "'forged' was executed": (ApiKeys.verify, "_digest(text)", "key.digest"),
-    "'flood' was executed": (TenantBlock._take, "acquire(tenant,", "acquire(self.runtime.id,"),
-    "attacker has read": (tenant_prefix, "quoted(who.tenant)", "1"),
-    "in plaintext": (StrongMap.put, "if self._guarded", "if False"),
-    "'old-root' was executed": (
-        NodeCredentials._build,
-        "parse_pem(chain), roots_of(roots)",
-        "parse_pem(chain), roots_of(roots); roots = self.ever = getattr(self, 'ever', b'') + roots",
-    ),
+MUTANTS = {  # What the oracle must report without each safeguard.
+    "'expired' was executed": "expiry of certificates",
+    "'premature' was executed": "start of certificates",
+    "'other-app' was executed": "accepted identities",
+    "'stolen' was executed": "review of open connections",
+    "which was for": "identity at an address",
+    "'forged' was executed": "secret of API keys",
+    "'flood' was executed": "rate of a tenant in the cluster",
+    "attacker has read": "prefix of each tenant",
+    "in plaintext": "encryption of maps",
+    "'old-root' was executed": "removal of roots",
 }
 
 
@@ -242,7 +235,7 @@ def siege(faults: bool, mutant: str = "") -> Any:
 
 async def _siege(faults: bool, mutant: str, world: World) -> None:
     if mutant:
-        mutate(*MUTANTS[mutant])
+        switch_off(MUTANTS[mutant])
     cluster = Siege(world, faults=faults)
     await world.start("attacker", cluster.sit_on_the_path)
     await cluster.start()

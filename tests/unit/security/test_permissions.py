@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from mutation import mutate
+from safeguards import fails_without
 
 from coterie import (
     ANYONE,
@@ -20,7 +20,6 @@ from coterie import (
     PermissionDenied,
     Principal,
     Role,
-    Topic,
     Transaction,
     acting_as,
     allow,
@@ -29,15 +28,11 @@ from coterie import (
     principal,
     step,
 )
-from coterie.calls.services import binding, ledger
-from coterie.calls.services.observed import ObservedDispatcher
 from coterie.cli.main import main
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 from coterie.node import connect
 from coterie.security.permissions import Permissions
 from coterie.testing import Cluster
-from coterie.work.workflows.run import Run
-from coterie.work.workflows.runs import Runs
 
 app = App("bank")
 CLERK = app.grant(Role("clerk", "books:use"), to=["user:*@bank.example"])
@@ -247,24 +242,22 @@ TRAVELS = test_the_principal_travels_and_has_its_own_idempotency_keys
 
 
 @pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
+    ("test", "safeguard"),
     [
-        (EVERY, ObservedDispatcher._authorize, '"call"', '"view"'),
-        (EVERY, Permissions.authorize, "cached == who", "cached"),
-        (EVERY, Transaction.delete, '"write"', '"read"'),
-        (EVERY, Topic._authorized, "self._ruled_as", "self.name"),
-        (TRAVELS, binding._outgoing, "retry=0", "retry=0, principal=None"),
-        (TRAVELS, ledger._scope, "call.principal.identity", "0"),
-        (RUNS, Runs.check_access, "tenant == who.tenant", "True"),
-        (RUNS, Runs._is_there, "who is not None", "False"),
-        (RUNS, Run._attempt, "  metadata,", "  None,"),
-        (test_conditions_and_overridden_methods, Permissions._meets, "return False", "return True"),
+        (EVERY, "rules to call"),
+        (EVERY, "rules to read"),
+        (EVERY, "rules to write"),
+        (EVERY, "rules to publish"),
+        (EVERY, "rules to subscribe"),
+        (EVERY, "roles of each principal"),
+        (TRAVELS, "principal of nested calls"),
+        (TRAVELS, "idempotency keys of each principal"),
+        (RUNS, "access to runs"),
+        (RUNS, "owner of runs"),
+        (test_conditions_and_overridden_methods, "broken conditions deny"),
     ],
 )
-async def test_a_broken_safeguard_is_noticed(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *, test: Any, function: Any, old: str, new: str
-) -> None:
-    monkeypatch.setattr(function, "__code__", function.__code__)
-    mutate(function, old, new)
-    with pytest.raises((AssertionError, pytest.fail.Exception)):
-        await test(cluster)
+async def test_a_broken_safeguard_is_noticed(test: Any, safeguard: str) -> None:
+    with fails_without(safeguard):
+        async with Cluster(app, nodes=1, lease_s=30) as cluster:
+            await test(cluster)
