@@ -229,7 +229,7 @@ async def test_a_peer_of_a_removed_root_cannot_stay(wires: Wires, pki: Pki) -> N
     await hang_up(channel)
     server.reload()
     assert await call(channel) == 1  # It knows only the old root, which vouches for the new one.
-    pki.authority = pki.authority.finish_roll(time.time())
+    pki.authority = pki.authority.finish_roll()
     pki.host("server")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tls, "_REVERIFY_S", 0)
