@@ -326,11 +326,7 @@ def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
 
 
 def test_a_broken_console_that_never_stops_a_query_is_caught(page: Page) -> None:
-    def mutate(route: Route) -> None:
-        response = route.fetch()
-        route.fulfill(body=response.text().replace("query.stop()", ""), content_type="text/javascript")
-
-    page.route("**/live.js", mutate, times=1)
+    page.add_init_script("AbortController.prototype.abort = window.clearTimeout = () => {}")
     with pytest.raises(AssertionError, match="queries pile up"):
         test_a_tab_keeps_only_what_it_shows(page)
 

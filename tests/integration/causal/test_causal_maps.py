@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
-from mutation import fails_with_mutant
+from safeguards import fails_without
 
 from coterie import InvalidArgument, NotHereYet, Outcome, Session, Unavailable, deadline
 from coterie.kernel.sessions.session import Dependency
@@ -17,7 +17,6 @@ from coterie.node import Node
 from coterie.state.crdt import Delta
 from coterie.state.merged import frontier
 from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.causal import CausalAccess
 from coterie.state.merged.roster import CAUSAL
 from coterie.testing import Cluster
 
@@ -139,7 +138,7 @@ async def test_a_node_that_has_met_nobody_declares_nothing_lost(split: Cluster) 
 
 
 async def test_a_broken_stale_read_that_resets_the_session_is_found(split: Cluster) -> None:
-    with fails_with_mutant(CausalAccess._run, " if reached else ()", ""):
+    with fails_without("a stale read keeps the session"):
         await test_a_stale_read_forgets_nothing_and_a_write_is_never_stale(split, remote=False)
 
 

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 from edge_kit import Halls, add, counts, on, stock, tags, totals, until
 from msgspec.msgpack import encode
-from mutation import fails_with_mutant
+from safeguards import fails_without
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
@@ -150,20 +150,20 @@ async def test_every_attack_is_refused_and_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "function", "old", "new"),
+    ("name", "safeguard"),
     [
-        ("read another prefix", EdgeSession._greet, "in wanted.prefixes:", "in ():"),
-        ("read a map without a rule", checks.admit, "is not None", "is None"),
-        ("call a method without a rule", relay.invoke, 'admit("call"', '("call"'),
-        ("call for another tenant", relay.invoke, "request.tenant", "''"),
-        ("remove what it may only read", EdgeSession._checked, '"write"', '"read"'),
-        ("raise the number of another edge", EdgeSession._exchange, "in request.spans:", "in ():"),
-        ("forge a dot", checks.check_upload, "upload.includes(entry)", "True"),
-        ("store garbage", checks.check_value, "kind.check(", "kind.view("),
+        ("read another prefix", "edges need the right to read"),
+        ("read a map without a rule", "edges need a rule"),
+        ("call a method without a rule", "edges need a rule"),
+        ("call for another tenant", "edges call for their own tenant"),
+        ("remove what it may only read", "edges need the right to write"),
+        ("raise the number of another edge", "writers belong to one principal"),
+        ("forge a dot", "uploads have only their own dots"),
+        ("store garbage", "uploads are readable"),
     ],
 )
-async def test_a_broken_centre_is_found(name: str, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_centre_is_found(name: str, safeguard: str) -> None:
+    with fails_without(safeguard):
         await attack(name)
 
 
@@ -330,33 +330,18 @@ async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() 
                 await cancel_and_wait([waiting])
 
 
+MUTANTS = {
+    "overlapping uploads replace entries": test_an_edge_that_contradicts_itself_cannot_split_the_centre,
+    "quotas of edges span nodes": test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it,
+    "busy edges are throttled": test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not,
+}
+
+
 @pytest.mark.slow("src/coterie/edge", "src/coterie/replication")
-@pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
-    [
-        (
-            test_an_edge_that_contradicts_itself_cannot_split_the_centre,
-            Upload.results,
-            "written_by(overlapping)",
-            "()",
-        ),
-        (
-            test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it,
-            centre.Centre.stored_bytes,
-            "usage.keys()",
-            "set()",
-        ),
-        (
-            test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not,
-            EdgeSession._metered,
-            "self._throttle is None",
-            "True",
-        ),
-    ],
-)
-async def test_a_missing_defence_is_found(test: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
-        await test()
+@pytest.mark.parametrize("safeguard", MUTANTS)
+async def test_a_missing_defence_is_found(safeguard: str) -> None:
+    with fails_without(safeguard):
+        await MUTANTS[safeguard]()
 
 
 async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from edge_kit import Halls, add, counts, on, prices, resync, stock, tags, totals, until, visits
-from mutation import fails_with_mutant
+from safeguards import fails_without
 
 from coterie import (
     App,
@@ -26,18 +26,15 @@ from coterie import (
     Unavailable,
     as_tenant,
 )
-from coterie.edge import block, client, copy, feeds, this_edge
+from coterie.edge import client, copy, feeds, this_edge
 from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
-from coterie.edge.registry import Registry
-from coterie.edge.session import EdgeSession
 from coterie.errors import InvalidConfiguration, TooLarge, Unsupported
 from coterie.gateway.admin.edges import edges
 from coterie.gateway.admin.replicas import replication
 from coterie.node import Node, NodeConfig
 from coterie.state.merged import garbage
 from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.uploads import Upload
 from coterie.testing import Cluster
 from coterie.work.schedules.schedule import Tick
 
@@ -191,59 +188,26 @@ async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
     assert ticks[0] != ticks[1]
 
 
+NARROWS = test_a_changed_subscription_deletes_nothing_and_loses_nothing
+OVERLAPS = test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge
+MUTANTS = {
+    "edges make up for missed resets": test_an_absent_edge_holds_nothing_back_and_a_reset_stays,
+    "ticks of edges run at most once": test_a_tick_that_fails_offline_is_not_repeated,
+    "a narrower edge gives up its writers": NARROWS,
+    "an edge uploads before it narrows": NARROWS,
+    "stale centre nodes refuse edges": OVERLAPS,
+    "overlapping uploads replace entries": OVERLAPS,
+    "overlapping uploads add nothing twice": OVERLAPS,
+    "edges hold removals for a stale node": test_a_removal_waits_until_the_node_has_what_it_removes,
+    "one disk continues a writer": test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not,
+}
+
+
 @slow
-@pytest.mark.parametrize(
-    ("test", "function", "old", "new"),
-    [
-        (test_an_absent_edge_holds_nothing_back_and_a_reset_stays, copy.Copy.rebase, " | resets", ""),
-        (test_a_tick_that_fails_offline_is_not_repeated, block._at_most_once, "tries=1", "tries=2"),
-        (
-            test_a_changed_subscription_deletes_nothing_and_loses_nothing,
-            copy.Copy.narrow,
-            "if shrinks",
-            "if False",
-        ),
-        (
-            test_a_changed_subscription_deletes_nothing_and_loses_nothing,
-            copy.Copy.narrow,
-            "self.pending()",
-            "False",
-        ),
-        (
-            test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
-            EdgeSession._greet,
-            "wanted.horizon",
-            "{}",
-        ),
-        (
-            test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
-            Upload.results,
-            " + replaced",
-            "",
-        ),
-        (
-            test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge,
-            Upload.results,
-            "seen.get(entry[1], 0)",
-            "0",
-        ),
-        (
-            test_a_removal_waits_until_the_node_has_what_it_removes,
-            copy.Copy.rebase,
-            "theirs, waiting",
-            "theirs, set()",
-        ),
-        (
-            test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not,
-            Registry.swap_token,
-            "hmac.compare_digest(owner.token, old)",
-            "True",
-        ),
-    ],
-)
-async def test_a_broken_edge_is_found(test: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
-        await test()
+@pytest.mark.parametrize("safeguard", MUTANTS)
+async def test_a_broken_edge_is_found(safeguard: str) -> None:
+    with fails_without(safeguard):
+        await MUTANTS[safeguard]()
 
 
 @slow

@@ -11,12 +11,11 @@ import pytest
 from crdt_histories import ACTIONS, KINDS, History, Step, run_seeds
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from mutation import fails_with_mutant
+from safeguards import fails_without
 
 from coterie.errors import CorruptData
 from coterie.state import crdt
-from coterie.state.crdt import Counter, Delta, Entries, VersionVector, tree
-from coterie.state.crdt.entries import Draft
+from coterie.state.crdt import Delta, Entries, VersionVector, tree
 
 STEPS = st.lists(
     st.sampled_from(list(itertools.product(ACTIONS, range(3), range(100)))), min_size=10, max_size=50
@@ -65,32 +64,23 @@ def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
 
 
-MUTANTS = [
-    ("add_wins", crdt.merge, "entry in held or entry[2] > they_saw.get(entry[1], 0)", "True"),
-    ("add_wins", crdt.merge, "entry[2] > we_saw.get(entry[1], 0)", "True"),
-    ("register", crdt.Register.set, "draft.now_s * 1000", "0"),
-    ("remove_wins", crdt.collect, " - recent", ""),
-    (
-        "remove_wins",
-        crdt.collect,
-        "draft.put(path, None)",
-        "draft.drop(e for e in tombstones if e[0] == path)",
-    ),
-    ("remove_wins", Draft.clear, "entry[3] != paths.TOMBSTONE", "True"),
-    ("counter", Counter.reset, "writer != draft.dot[0]", "False"),
-    ("counter", Counter.reset, "at != path + FOLDED", "at == path"),
-    ("counter", Counter.add, "(number, 0)", "(1, 0)"),
-    ("counter", Counter._spent, "entry[0] not in needed", "True"),
-    ("counter", Counter._fold, "stable.covers(claim[1:3])", "True"),
-    ("counter", Counter._fold, "dot[0] in ended", "True"),
-    ("counter", crdt.collect, "value._spent() if stable.covers(entry[1:3])", "value._spent()"),
-]
+MUTANTS = {
+    "a merge drops what the other side deleted": "add_wins",
+    "a merge skips what this side deleted": "add_wins",
+    "register stamps": "register",
+    "only stable tombstones are collected": "remove_wins",
+    "a delete keeps tombstones": "remove_wins",
+    "tombstones of resets": "counter",
+    "tombstones stay while their totals do": "counter",
+    "only stable claims are folded": "counter",
+    "only ended writers are folded": "counter",
+}
 
 
 @pytest.mark.slow("src/coterie/crdt")
-@pytest.mark.parametrize(("name", "function", "old", "new"), MUTANTS)
-def test_a_broken_type_is_caught(name: str, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+@pytest.mark.parametrize(("safeguard", "name"), MUTANTS.items())
+def test_a_broken_type_is_caught(safeguard: str, name: str) -> None:
+    with fails_without(safeguard):
         run_seeds(name, 600)
 
 

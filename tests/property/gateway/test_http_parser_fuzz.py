@@ -22,13 +22,12 @@ import h11
 import httptools
 import pytest
 from gateway_sample import SampleBackend
-from mutation import fails_with_mutant
+from safeguards import fails_without
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
 from coterie.gateway import GatewayConfig, connection, create_asgi
 from coterie.gateway.connection import Connections
-from coterie.gateway.websocket import WebSocket
 
 INPUTS = int(os.environ.get("COTERIE_FUZZ_INPUTS", "150000"))
 SEED = int(os.environ.get("COTERIE_FUZZ_SEED", random.randrange(1 << 32)))
@@ -296,17 +295,9 @@ def test_both_parsers_agree(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize(
-    ("function", "old", "new"),
-    [
-        (connection._Request.add_body, "+= event.data", "+= event.data[1:]"),
-        (connection._scope, '"raw_path": target[2]', '"raw_path": head.target'),
-        (WebSocket.received, "self._transport.close()", "pass"),
-        (WebSocket.received, "and room", "and not room"),
-    ],
+    "safeguard", ["whole bodies", "paths without queries", "WebSockets close", "WebSockets answer pings"]
 )
-async def test_a_broken_parser_is_caught(
-    function: Any, old: str, new: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    with fails_with_mutant(function, old, new):
+async def test_a_broken_parser_is_caught(safeguard: str, caplog: pytest.LogCaptureFixture) -> None:
+    with fails_without(safeguard):
         await fuzz_frames(100, 0, caplog)
         await fuzz_requests(sink, 1000, 0, caplog)

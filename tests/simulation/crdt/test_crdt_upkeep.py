@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from crdt_nodes import Clashing, New, Nodes, Old
-from mutation import fails_with_mutant
+from safeguards import fails_without
 from simulation.topics.virtual import simulate, until
 
 from coterie import AddWinsSet, Counter, Register, RemoveWinsSet
@@ -22,15 +22,9 @@ from coterie.errors import InvalidConfiguration
 from coterie.node import Node
 from coterie.node.compatibility import Verdict, compare
 from coterie.state import crdt
-from coterie.state.merged import garbage, schema
+from coterie.state.merged import garbage
 from coterie.state.merged.block import ReplicationBlock
-from coterie.state.merged.directories import Orphans
-from coterie.state.merged.garbage import Collector
-from coterie.state.merged.quarantine import Quarantine
-from coterie.state.merged.remote import RemoteReplica
-from coterie.state.merged.roster import Roster
-from coterie.state.merged.skew import CheckedClock
-from coterie.state.merged.sync import Push, Request, Synchronizer
+from coterie.state.merged.sync import Push, Request
 
 YEAR_S = 365 * 86_400
 
@@ -343,73 +337,28 @@ async def an_old_version_keeps_the_fields_that_it_does_not_know() -> None:
 
 
 Scenario = Callable[[], Coroutine[Any, Any, None]]
-MUTANTS: list[tuple[Scenario, Any, str, str]] = [
-    (
-        a_forgotten_node_undoes_no_removal_until_it_is_accepted,
-        Collector._collect,
-        "if forgotten[name]",
-        "if 0",
-    ),
-    (
-        a_forgotten_node_undoes_no_removal_until_it_is_accepted,
-        Orphans._merge,
-        "quarantined(owner",
-        "quarantined(''",
-    ),
-    (
-        a_forgotten_node_rejoins_once_its_writes_are_harmless,
-        Quarantine.review,
-        "for log in logs:",
-        "for log in ():",
-    ),
-    (
-        a_frozen_node_that_was_forgotten_cannot_push,
-        Synchronizer._answer,
-        "quarantined(request.sender",
-        "quarantined(''",
-    ),
-    (tombstones_stay_if_any_node_serves_edges, Collector._collect, "any(barrier.edges", "all(barrier.edges"),
-    (tombstones_wait_for_a_node_that_is_cut_off, Collector._ask, "failed.add(log)", "pass"),
-    (tombstones_wait_for_the_update_of_a_slow_caller, Collector._barrier, "await self._finish_loans()", ""),
-    (counters_stay_exact_and_small_through_crashes, Collector._barrier, "used=sorted", "used=[] and sorted"),
-    (
-        a_copied_disk_does_not_fold_the_totals_of_its_original,
-        Collector._ended_writers,
-        "saved.lock == self._lock",
-        "1",
-    ),
-    (
-        a_cloned_disk_does_not_fold_totals_that_its_original_continues,
-        Collector._ended_writers,
-        "self._storage.journal.sealed",
-        "1",
-    ),
-    (
-        two_clones_of_a_single_node_do_not_both_fold,
-        Collector._ended_writers,
-        "len(others) <= former_self",
-        "0",
-    ),
-    (a_clock_a_year_ahead_wins_nothing, CheckedClock.now, " - self.skew_s", ""),
-    (a_clock_a_year_ahead_wins_nothing, RemoteReplica.write, "self._messenger.clock.follow(now)", ""),
-    (a_write_from_the_future_is_replaced_by_the_next, CheckedClock.compare, "min(middle", "min(middle[::-1]"),
-    (another_type_is_refused_and_the_old_one_still_starts, schema.check_types, "if used:", "if False:"),
-    (
-        a_node_that_started_alone_with_another_type_is_kept_apart,
-        Roster.mismatched,
-        "node == record.name",
-        "0",
-    ),
-    (
-        an_old_version_keeps_the_fields_that_it_does_not_know,
-        schema.check_types,
-        "peers, stored",
-        "(), stored",
-    ),
-]
+MUTANTS: dict[str, Scenario] = {
+    "notices of quarantine": a_forgotten_node_undoes_no_removal_until_it_is_accepted,
+    "quarantined directories are not adopted": a_forgotten_node_undoes_no_removal_until_it_is_accepted,
+    "a new writer in quarantine": a_forgotten_node_rejoins_once_its_writes_are_harmless,
+    "quarantined nodes cannot push": a_frozen_node_that_was_forgotten_cannot_push,
+    "collection spares maps of edges": tombstones_stay_if_any_node_serves_edges,
+    "collection waits for every replica": tombstones_wait_for_a_node_that_is_cut_off,
+    "collection waits for callers": tombstones_wait_for_the_update_of_a_slow_caller,
+    "totals of ended writers are folded": counters_stay_exact_and_small_through_crashes,
+    "a copied disk has another lock file": a_copied_disk_does_not_fold_the_totals_of_its_original,
+    "a cloned disk has no clean stop": a_cloned_disk_does_not_fold_totals_that_its_original_continues,
+    "a lone node does not fold after a reboot": two_clones_of_a_single_node_do_not_both_fold,
+    "writes use the median clock": a_clock_a_year_ahead_wins_nothing,
+    "callers use a replica's clock": a_clock_a_year_ahead_wins_nothing,
+    "one wrong clock is no majority": a_write_from_the_future_is_replaced_by_the_next,
+    "types are checked against the disk": another_type_is_refused_and_the_old_one_still_starts,
+    "incompatible types are kept apart": a_node_that_started_alone_with_another_type_is_kept_apart,
+    "types include the fields of peers": an_old_version_keeps_the_fields_that_it_does_not_know,
+}
 
 
-@pytest.mark.parametrize("scenario", list(dict.fromkeys(each[0] for each in MUTANTS)))
+@pytest.mark.parametrize("scenario", list(dict.fromkeys(MUTANTS.values())))
 def test_that(scenario: Scenario) -> None:
     simulate(scenario)
 
@@ -421,10 +370,10 @@ def test_counters_stay_exact_in_more_universes(seed: int) -> None:
 
 
 @pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
-@pytest.mark.parametrize(("scenario", "function", "old", "new"), MUTANTS)
-def test_a_broken_safeguard_is_caught(scenario: Scenario, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
-        simulate(scenario)
+@pytest.mark.parametrize("safeguard", MUTANTS)
+def test_a_broken_safeguard_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
+        simulate(MUTANTS[safeguard])
 
 
 @pytest.mark.parametrize(

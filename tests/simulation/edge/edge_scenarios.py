@@ -8,11 +8,10 @@ from collections import Counter as Tally
 from contextlib import suppress
 from functools import partial
 
-from mutation import mutate
+from safeguards import switch_off
 
 from coterie import AddWinsSet, App, CoterieError, Counter, Record
-from coterie.edge import Edge, copy, feeds
-from coterie.edge.disk import Disk
+from coterie.edge import Edge, client, copy, feeds
 from coterie.kernel import Block
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.context import CURRENT, Call
@@ -132,7 +131,7 @@ async def storm(world: World) -> None:
     oracle, dice = Oracle(), world.tape.stream("edges")
     if dice.chance(0.5):  # Uploads and downloads in many parts, and edges that accept a stale node at once.
         copy.BATCH_BYTES = feeds.BATCH_BYTES = 100
-        mutate(Edge._greet, "now + PATIENCE_S", "now")
+        client.PATIENCE_S = 0
     await start(world, oracle)
     async with world.storm(20):
         for name in (*EDGES, *EDGES):  # Besides the random faults: an edge moves while the centre is split.
@@ -165,16 +164,15 @@ async def month(world: World) -> None:
 
 
 async def one_writer_for_ever(world: World) -> None:
-    """Mutant: writer ids are not unique."""
-    mutate(Disk.__init__, "self.storage.new_writer()", "1")
+    switch_off("edges have unique writers")
     await storm(world)
 
 
 async def forgets_unsent(world: World) -> None:
-    mutate(copy.Copy.rebase, "| unsent | resets", "| resets")
+    switch_off("edges keep unsent writes")
     await storm(world)
 
 
 async def forgets_removals(world: World) -> None:
-    mutate(copy.Copy.rebase, "(former - value)", "set()")
+    switch_off("edges keep unsent removals")
     await storm(world)

@@ -3,12 +3,10 @@
 import uuid
 from contextlib import suppress
 
-from mutation import mutate
+from safeguards import switch_off
 
 from coterie import App, CoterieError, Counter, idempotent
 from coterie.edge import this_edge
-from coterie.edge.connection import CentreConnection
-from coterie.edge.copy import Copy
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.universe import Scenario
@@ -44,10 +42,10 @@ async def no_order_counts_twice() -> bool:
 
 
 def never_uploads(trial: Trial) -> Scenario:
-    mutate(Copy.next_upload, "spans, patches,", "spans, [],")
+    switch_off("edges upload")
     return scenario(trial)
 
 
 def never_downloads(trial: Trial) -> Scenario:
-    mutate(CentreConnection.exchange, "request.patches + changes.patches", "request.patches")
+    switch_off("edges download")
     return scenario(trial)

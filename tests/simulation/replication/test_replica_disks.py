@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mutation import fails_with_mutant
 from replica_site import Site, add, carts, simulated, until
+from safeguards import fails_without
 
 from coterie import AlreadyExists, App, CoterieError, EncryptionKeys, Outcome, Register, Unavailable
 from coterie.errors import CorruptData, ProtocolError
@@ -19,10 +19,9 @@ from coterie.ports.system import SystemEntropy
 from coterie.security.rekey import rekey
 from coterie.state.crdt import EMPTY, VersionVector, delete
 from coterie.state.merged import log as log_module
-from coterie.state.merged.journal import Journal
-from coterie.state.merged.log import Change, Mutator, ReplicaLog
+from coterie.state.merged.log import Change, Mutator
 from coterie.state.merged.storage import Storage
-from coterie.state.merged.sync import Push, Reply, Request, Synchronizer
+from coterie.state.merged.sync import Push, Reply, Request
 from coterie.state.merged.table import Table, encode_rows
 from coterie.state.merged.transfer import Piece
 
@@ -252,38 +251,17 @@ async def test_a_power_cut_at_any_step_loses_nothing_acknowledged(site: Site) ->
 
 POWER_CUTS = test_a_power_cut_at_any_step_loses_nothing_acknowledged
 MUTANTS = {
-    "no sync": (Journal._write, "os.fsync(self._descriptor)", "pass", POWER_CUTS),
-    "a join overwrites new writes": (ReplicaLog.join, "list(touched)", "[]", POWER_CUTS),
-    "no checksum": (
-        Journal._read,
-        " or crc32(body) != checksum",
-        "",
-        test_a_damaged_replica_does_not_start_and_is_rebuilt,
-    ),
-    "no rollback": (
-        Journal._flush,
-        "self._roll_back()",
-        "pass",
-        test_a_full_disk_refuses_writes_serves_reads_and_recovers,
-    ),
-    "one writer for ever": (
-        Storage.new_writer,
-        "self._entropy.secret(8)",
-        "self.directory.name.encode()",
-        test_a_restored_backup_is_just_a_replica_that_is_behind,
-    ),
-    "no epochs": (
-        Synchronizer._answer,
-        " and push.epoch == log.writer",
-        "",
-        test_malformed_messages_change_nothing,
-    ),
+    "replicas sync their disk": POWER_CUTS,
+    "a join keeps the writes made meanwhile": POWER_CUTS,
+    "replicas check their files": test_a_damaged_replica_does_not_start_and_is_rebuilt,
+    "replicas roll failed writes back": test_a_full_disk_refuses_writes_serves_reads_and_recovers,
+    "a new writer at each start": test_a_restored_backup_is_just_a_replica_that_is_behind,
+    "pushes name their epoch": test_malformed_messages_change_nothing,
 }
 
 
 @pytest.mark.slow("src/coterie/replication")
-@pytest.mark.parametrize("name", MUTANTS)
-def test_a_broken_storage_is_caught(name: str) -> None:
-    function, old, new, test = MUTANTS[name]
-    with fails_with_mutant(function, old, new):
-        test()
+@pytest.mark.parametrize("safeguard", MUTANTS)
+def test_a_broken_storage_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
+        MUTANTS[safeguard]()

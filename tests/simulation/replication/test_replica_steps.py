@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from mutation import fails_with_mutant
 from replica_site import Site, simulated, until
+from safeguards import fails_without
 
 from coterie import (
     Actor,
@@ -26,7 +26,6 @@ from coterie import (
 )
 from coterie.state.merged import receipts
 from coterie.state.merged.once import Once
-from coterie.state.merged.storage import Storage
 from coterie.state.merged.sync import Synchronizer
 
 
@@ -186,17 +185,9 @@ async def test_a_transaction_cannot_update(site: Site) -> None:
 
 
 @pytest.mark.slow("src/coterie/replication")
-@pytest.mark.parametrize(
-    ("function", "old", "new"),
-    [
-        (Once.write, "with_receipt(delta, receipt)", "delta"),
-        (Storage.capture, "join(self.receipts)", "join([])"),
-    ],
-)
-def test_a_repeated_update_is_caught(
-    function: object, old: str, new: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with fails_with_mutant(function, old, new):
+@pytest.mark.parametrize("safeguard", ["receipts of updates", "receipts in checkpoints"])
+def test_a_repeated_update_is_caught(safeguard: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with fails_without(safeguard):
         test_a_node_finds_its_interrupted_update_after_a_power_cut(
             monkeypatch=monkeypatch, stored=True, checkpoint=True
         )

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from mutation import fails_with_mutant
 from replica_site import Site, add, app, carts, like, likes, simulated, spread, stock, until
+from safeguards import fails_without
 
 from coterie import (
     AddWinsSet,
@@ -33,11 +33,6 @@ from coterie import (
 )
 from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.state.merged import journal, local, storage
-from coterie.state.merged.access import Access
-from coterie.state.merged.history import History
-from coterie.state.merged.local import LocalReplica
-from coterie.state.merged.remote import ReplicaServer
-from coterie.state.merged.sync import Synchronizer
 
 
 @simulated
@@ -315,32 +310,16 @@ async def test_queues_watches_and_loans_are_bounded(site: Site, monkeypatch: pyt
 
 QUORUMS = test_quorums_overlap_repair_and_fail_with_the_true_outcome
 MUTANTS = {
-    "no wait for the quorum": (LocalReplica.write, "quorum > 1", "False", QUORUMS),
-    "no read repair": (Access._merge, "if others and", "if False and", QUORUMS),
-    "no anti-entropy": (
-        Synchronizer._request,
-        " and view.seen.dominates(overdue)",
-        "",
-        test_nodes_converge_without_the_engine_and_through_a_third_node,
-    ),
-    "a key is lent twice": (
-        ReplicaServer._lend,
-        "self._locks.setdefault(key, asyncio.Lock())",
-        "asyncio.Lock()",
-        test_callers_and_nodes_count_on_one_key_at_once,
-    ),
-    "truncation is ignored": (
-        History.since,
-        "seen.dominates(self.floor)",
-        "True",
-        test_forget_frees_the_history_and_the_node_may_still_return,
-    ),
+    "write quorums": QUORUMS,
+    "read repair": QUORUMS,
+    "anti-entropy": test_nodes_converge_without_the_engine_and_through_a_third_node,
+    "a key is lent to one caller": test_callers_and_nodes_count_on_one_key_at_once,
+    "a peer behind the history gets the state": test_forget_frees_the_history_and_the_node_may_still_return,
 }
 
 
 @pytest.mark.slow("src/coterie/replication")
-@pytest.mark.parametrize("name", MUTANTS)
-def test_a_broken_replica_is_caught(name: str) -> None:
-    function, old, new, test = MUTANTS[name]
-    with fails_with_mutant(function, old, new):
-        test()
+@pytest.mark.parametrize("safeguard", MUTANTS)
+def test_a_broken_replica_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
+        MUTANTS[safeguard]()

@@ -12,17 +12,13 @@ from collections.abc import Awaitable
 from pathlib import Path
 
 import pytest
-from mutation import fails_with_mutant
 from replica_site import Site, like, likes, simulated, spread, until
+from safeguards import fails_without
 
 from coterie import App, CoterieError, Counter, Outcome, Unavailable
 from coterie.state.merged import block, journal, storage
 from coterie.state.merged.access import Access
-from coterie.state.merged.local import LocalReplica
-from coterie.state.merged.log import ReplicaLog
-from coterie.state.merged.placement import Placement
 from coterie.state.merged.roster import ReplicaState
-from coterie.state.merged.sync import Synchronizer
 
 KEYS = [f"k{number:02}" for number in range(40)]
 ONCE = dict.fromkeys(KEYS, 1)
@@ -211,36 +207,20 @@ async def test_no_storm_loses_or_repeats_an_increment(
 HINTS = test_a_node_keeps_writes_for_unreachable_owners_and_hands_them_off
 STOPPED = test_keys_of_stopped_nodes_do_not_read_as_empty
 MUTANTS = {
-    "a hint is dropped too early": (Synchronizer.handed_off, "and all(", "or False and all(", HINTS),
-    "dots are reused after a hand-off": (
-        ReplicaLog._reset,
-        "self.writer: int = ",
-        "self.writer = vars(self).get('writer') or ",
-        HINTS,
-    ),
-    "reads ignore hints": (
-        Access.read,
-        "mapping.replicas > 1",
-        "0",
-        test_a_read_of_all_replicas_finds_a_hint_or_fails,
-    ),
-    "writes ignore former owners": (
-        LocalReplica._replicated,
-        "< quorum + moving()",
-        "< quorum",
-        test_quorums_overlap_when_two_sides_disagree_about_the_owners,
-    ),
-    "absent holders are ignored": (Placement._has_caught_up, "len(merged) < len(views)", "False", STOPPED),
-    "the registry is ignored": (Placement._has_caught_up, "earlier or ()", "()", STOPPED),
+    "hints stay until the owners have them": HINTS,
+    "a new writer after a hand-off": HINTS,
+    "reads of all replicas find hints": test_a_read_of_all_replicas_finds_a_hint_or_fails,
+    "write quorums count former owners": test_quorums_overlap_when_two_sides_disagree_about_the_owners,
+    "new owners wait for absent holders": STOPPED,
+    "the registry of replicas": STOPPED,
 }
 
 
 @pytest.mark.slow("src/coterie/replication")
-@pytest.mark.parametrize("name", MUTANTS)
-def test_a_broken_hand_off_is_caught(name: str) -> None:
-    function, old, new, test = MUTANTS[name]
-    with fails_with_mutant(function, old, new):
-        test()
+@pytest.mark.parametrize("safeguard", MUTANTS)
+def test_a_broken_hand_off_is_caught(safeguard: str) -> None:
+    with fails_without(safeguard):
+        MUTANTS[safeguard]()
 
 
 @pytest.mark.slow("src/coterie/replication")

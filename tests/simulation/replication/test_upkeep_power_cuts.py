@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mutation import fails_with_mutant
 from replica_site import Site, simulated, until
+from safeguards import fails_without
 from test_replica_disks import fail_from
 
 from coterie import App, Counter, Record, RemoveWinsSet
@@ -94,12 +94,12 @@ def test_a_power_cut_at_any_step_changes_no_value_and_the_work_is_completed(scen
 
 
 @pytest.mark.parametrize(
-    ("scenario", "function", "old", "new"),
+    ("scenario", "safeguard"),
     [
-        (cut_a_collection, Counter._fold, "claim[1] in ended", "False"),
-        (cut_a_restore, backup.install, "directory not in replicas_in(root)", "not directory.exists()"),
+        (cut_a_collection, "claims of ended writers are dropped"),
+        (cut_a_restore, "an interrupted restore starts again"),
     ],
 )
-def test_a_broken_recovery_is_caught(scenario: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+def test_a_broken_recovery_is_caught(scenario: Any, safeguard: str) -> None:
+    with fails_without(safeguard):
         test_a_power_cut_at_any_step_changes_no_value_and_the_work_is_completed(scenario)

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,14 +30,21 @@ from .spec import MapSpec
 __all__ = ["CausalAccess"]
 
 T = TypeVar("T")
-_InSession: TypeAlias = tuple[list[Dependency], bool, str, msgspec.Raw]
-"""What a session depends on, whether a replica must have that to answer, the question, and its body."""
 
 _RETRY_AFTER_S = 0.01
 """Lets a client's retry policy try another node, which may have the changes."""
 _FIRST_READS = frozenset({"read", "serving"})
 _FIRST_WRITE = "borrow"
 """With these questions an operation chooses its replica. The questions after them are never refused."""
+
+
+class _InSession(NamedTuple):
+    """A question, with what its session depends on. If that is `required`, a replica without it refuses."""
+
+    needed: list[Dependency]
+    required: bool
+    question: str
+    body: msgspec.Raw
 
 
 class CausalAccess(Access):

@@ -1,0 +1,37 @@
+"""Two ways to change what a function does without touching its source."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+
+def around(patch: pytest.MonkeyPatch, owner: object, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Replace the function `owner.name` with the decorated one, which gets the original as first argument."""
+    original = getattr(owner, name)
+
+    def install(wrapper: Callable[..., Any]) -> None:
+        patch.setattr(owner, name, lambda *args, **options: wrapper(original, *args, **options))
+
+    return install
+
+
+class Altered:
+    """Reads like `inner`, except for the attributes that are given."""
+
+    def __init__(self, inner: object, **attributes: object) -> None:
+        self._inner = inner
+        vars(self).update(attributes)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+
+def nothing(*_args: object, **_options: object) -> None:
+    """Stands in for a function whose work is left out."""
+
+
+async def await_nothing(*_args: object, **_options: object) -> None:
+    """Like `nothing`, for an async function."""
