@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
+from msgspec.structs import replace
+
 from coterie import App
-from coterie.calls.services import ServiceBlock
-from coterie.node import Connection, NodeConfig, Ports, connect
-from coterie.ports.system import SystemClock, SystemEntropy
+from coterie.node import Connection, Node, NodeConfig, connect
 from coterie.testing import Cluster
 
-__all__ = ["calling", "counted", "eventually"]
+__all__ = ["calling", "counted", "eventually", "samples", "waiting"]
 
 
 @asynccontextmanager
@@ -22,17 +22,8 @@ async def calling(
     app: App, cluster: Cluster, overrides: Mapping[str, Any] | None = None, *, zone: str = ""
 ) -> AsyncIterator[Connection]:
     """Let the handles of `app` work as in `app.connect()`."""
-    engine = cluster._engine
-    assert engine is not None
     wire = cluster.network.wire("caller")
-    ports = Ports(
-        clock=SystemClock(),
-        entropy=SystemEntropy(),
-        store=engine.store,
-        log=engine.log,
-        wire=wire,
-        engines=(engine,),
-    )
+    ports = replace(cluster.nodes[0].runtime.ports, wire=wire)
     config = NodeConfig(lease_s=1.0, zone=zone, policy=overrides or {})
     try:
         async with connect(app, config=config, ports=ports) as connection:
@@ -41,10 +32,20 @@ async def calling(
         await wire.close()
 
 
+def samples(source: Any, metric: str) -> Sequence[Any]:
+    """Return the samples of a metric of a node, or of the runtime of a connection."""
+    return next(family.samples for family in source.collect() if family.name == metric)
+
+
+def waiting(node: Node) -> dict[str, int]:
+    """Return how many calls wait for the limit of each service or method."""
+    return {each.labels[0]: each.value for each in samples(node, "coterie_service_waiting")}
+
+
 def counted(connection: Connection) -> Counter[str]:
     """Return how often policies of the caller did what."""
     found: Counter[str] = Counter()
-    for sample in connection.runtime.block(ServiceBlock).metrics.events.family().samples:
+    for sample in samples(connection.runtime, "coterie_policy_events_total"):
         assert isinstance(sample.value, int | float)
         found[sample.labels[1]] += int(sample.value)
     return found
@@ -52,6 +53,6 @@ def counted(connection: Connection) -> Counter[str]:
 
 async def eventually(condition: Callable[[], object]) -> None:
     """Wait until `condition()` is true."""
-    async with asyncio.timeout(300):
+    async with asyncio.timeout(30):
         while not condition():
             await asyncio.sleep(0.002)

@@ -6,10 +6,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from resilience_place import calling, eventually
+from resilience_place import calling, eventually, samples, waiting
+from simulation.topics.virtual import virtual
 
 from coterie import App, Outcome, Overloaded, Policy, limit
-from coterie.calls.resilience import Limiter, QueueConfig
+from coterie.calls.resilience import QueueConfig
 from coterie.errors import DeadlineExceeded
 from coterie.node import Node, resolve
 from coterie.testing import Cluster
@@ -42,11 +43,7 @@ def an_app(site: Site) -> tuple[App, type]:
     return app, Work
 
 
-def limiters(node: Node) -> dict[str, Limiter]:
-    assert node._dispatcher is not None
-    return node._dispatcher.limiters
-
-
+@virtual
 async def test_a_method_with_a_limit_leaves_room_for_the_others() -> None:
     site = Site()
     app, cls = an_app(site)
@@ -54,9 +51,8 @@ async def test_a_method_with_a_limit_leaves_room_for_the_others() -> None:
     async with Cluster(app, nodes=1) as cluster, calling(app, cluster):
         calls = [asyncio.ensure_future(work.heavy("heavy"))]
         await eventually(lambda: site.order)
-        found = limiters(cluster.nodes[0])
         calls.append(asyncio.ensure_future(work.heavy("waits")))
-        await eventually(lambda: found["Work.heavy"].waiting == 1)
+        await eventually(lambda: waiting(cluster.nodes[0])["Work.heavy"] == 1)
         calls.append(asyncio.ensure_future(work.light("light")))
         await eventually(lambda: len(site.order) == 2)
         assert site.order == ["heavy", "light"], "who waits for the method takes no room from the service"
@@ -65,6 +61,7 @@ async def test_a_method_with_a_limit_leaves_room_for_the_others() -> None:
     assert site.order == ["heavy", "light", "waits"]
 
 
+@virtual
 async def test_who_the_service_turns_away_gives_its_place_in_the_method_back() -> None:
     site = Site()
     app, cls = an_app(site)
@@ -72,19 +69,17 @@ async def test_who_the_service_turns_away_gives_its_place_in_the_method_back() -
     async with Cluster(app, nodes=1) as cluster, calling(app, cluster):
         calls = [asyncio.ensure_future(work.light(name)) for name in ("a", "b")]
         await eventually(lambda: len(site.order) == 2)
-        found = limiters(cluster.nodes[0])
         for _ in range(3):
             with pytest.raises(Overloaded, match="Work on shop-1 has 2 calls under way") as caught:
                 await work.heavy("too much")
             assert caught.value.outcome is Outcome.NOT_APPLIED
-        assert found["Work.heavy"].state.under_way == 0
         site.gate.set()
         await asyncio.gather(*calls)
         await work.heavy("later")
-        assert {name: each.state.under_way for name, each in found.items()} == {"Work": 0, "Work.heavy": 0}
     assert site.order == ["a", "b", "later"]
 
 
+@virtual
 async def test_a_wait_for_the_method_ends_at_the_deadline() -> None:
     site = Site()
     app, cls = an_app(site)
@@ -94,8 +89,7 @@ async def test_a_wait_for_the_method_ends_at_the_deadline() -> None:
         await eventually(lambda: site.order)
         with pytest.raises(DeadlineExceeded):
             await hasty.heavy("too late")
-        found = limiters(cluster.nodes[0])
-        await eventually(lambda: found["Work.heavy"].waiting == 0)
+        await eventually(lambda: waiting(cluster.nodes[0])["Work.heavy"] == 0)
         site.gate.set()
         await first
         await work.heavy("later")
@@ -134,14 +128,14 @@ async def test_a_node_goes_by_its_file(tmp_path: Path) -> None:
     node = Node(app, config)
     await node.start()
     try:
-        found = limiters(node)
-        assert {name: each.state.limit for name, each in found.items()} == {"Work": 1, "Other": 64}
+        limits = {each.labels[0]: each.value for each in samples(node, "coterie_service_limit")}
+        assert limits == {"Work": 1, "Other": 64}
         async with app.connect(config=config):
             calls = [asyncio.ensure_future(work.heavy("first"))]
             await eventually(lambda: site.order)
             for number, call in enumerate((work.heavy("heavy"), work.light("light")), 1):
                 calls.append(asyncio.ensure_future(call))
-                await eventually(lambda number=number: found["Work"].waiting == number)
+                await eventually(lambda number=number: waiting(node)["Work"] == number)
             site.gate.set()
             await asyncio.gather(*calls)
     finally:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
 from resilience_place import calling, counted, eventually
+from simulation.topics.virtual import virtual
 
 from coterie import (
     App,
@@ -33,7 +34,6 @@ from coterie.calls.resilience import (
     RoundRobin,
 )
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, RemoteError
-from coterie.kernel.membership import MemberDirectory
 from coterie.ports.context import current
 from coterie.testing import Cluster
 
@@ -91,12 +91,11 @@ def an_app(faults: Faults, app_policy: Policy | None = None) -> tuple[App, type]
 
 
 @pytest.fixture
-async def faults() -> AsyncIterator[Faults]:
-    faults = Faults()
-    yield faults
-    faults.release.set()
+def faults() -> Faults:
+    return Faults()
 
 
+@virtual
 async def test_an_idempotent_call_is_repeated_elsewhere(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(retry=GENEROUS))
     work = app.client(cls)
@@ -109,6 +108,7 @@ async def test_an_idempotent_call_is_repeated_elsewhere(faults: Faults) -> None:
         assert faults.calls["3"] == 10
 
 
+@virtual
 async def test_what_is_not_idempotent_is_not_repeated(faults: Faults) -> None:
     app, cls = an_app(faults)
     work = app.client(cls)
@@ -120,6 +120,7 @@ async def test_what_is_not_idempotent_is_not_repeated(faults: Faults) -> None:
         assert faults.calls.total() == 1
 
 
+@virtual
 async def test_repeats_stay_within_the_budget(faults: Faults) -> None:
     budget = RetryBudgetConfig(ratio=0.1, floor_per_s=0, burst=5)
     app, cls = an_app(faults, Policy(retry=Retry(base_s=0, longest_s=0, budget=budget)))
@@ -132,6 +133,7 @@ async def test_repeats_stay_within_the_budget(faults: Faults) -> None:
     assert faults.calls.total() <= 100 + 5 + 10
 
 
+@virtual
 async def test_a_failing_node_is_left_out_and_others_are_not(faults: Faults) -> None:
     breaker = BreakerConfig(min_calls=4, open_s=30.0)
     app, cls = an_app(faults, Policy(retry=None, breaker=breaker))
@@ -151,6 +153,7 @@ async def test_a_failing_node_is_left_out_and_others_are_not(faults: Faults) -> 
         assert len(faults.calls) >= 2, "never more than half are left out"
 
 
+@virtual
 async def test_bugs_count_against_a_node_and_declared_errors_do_not(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(breaker=BreakerConfig(min_calls=4, open_s=30.0)))
     work = app.client(cls, balancer=RoundRobin())
@@ -161,6 +164,7 @@ async def test_bugs_count_against_a_node_and_declared_errors_do_not(faults: Faul
         assert counted(connection)["open"] == 2
 
 
+@virtual
 async def test_a_slow_call_gets_company(faults: Faults) -> None:
     app, cls = an_app(faults)
     work = app.client(cls)
@@ -172,6 +176,7 @@ async def test_a_slow_call_gets_company(faults: Faults) -> None:
         assert faults.calls["1"] > 0
 
 
+@virtual
 async def test_the_deadline_bounds_all_attempts(faults: Faults) -> None:
     patient = Retry(attempts=100, base_s=0.01, longest_s=0.01, budget=RetryBudgetConfig(burst=1000))
     app, cls = an_app(faults, Policy(retry=patient))
@@ -188,6 +193,7 @@ async def test_the_deadline_bounds_all_attempts(faults: Faults) -> None:
         assert late.value.outcome is Outcome.NOT_APPLIED
 
 
+@virtual
 async def test_an_error_is_of_all_attempts(faults: Faults) -> None:
     """The first attempt may have had its effect; that the second reached nobody does not change that."""
     app, cls = an_app(faults)
@@ -201,6 +207,7 @@ async def test_an_error_is_of_all_attempts(faults: Faults) -> None:
         assert faults.calls.total() == 1
 
 
+@virtual
 async def test_an_attempt_that_takes_too_long_is_repeated_elsewhere(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(attempt_timeout_s=0.05, retry=GENEROUS))
     work = app.client(cls)
@@ -209,6 +216,7 @@ async def test_an_attempt_that_takes_too_long_is_repeated_elsewhere(faults: Faul
         assert {await work.again() for _ in range(3)} == {"2"}
 
 
+@virtual
 async def test_a_key_stays_with_its_node(faults: Faults) -> None:
     app, cls = an_app(faults)
     work = app.client(cls, balancer=ConsistentHash(), key="key")
@@ -218,6 +226,7 @@ async def test_a_key_stays_with_its_node(faults: Faults) -> None:
         assert len(faults.calls) > 1
 
 
+@virtual
 async def test_nodes_that_die_are_not_noticed_by_callers(faults: Faults) -> None:
     app, cls = an_app(faults)
     work = app.client(cls)
@@ -228,6 +237,7 @@ async def test_nodes_that_die_are_not_noticed_by_callers(faults: Faults) -> None
         assert {await work.once() for _ in range(50)} == {"2", "3"}
 
 
+@virtual
 async def test_a_client_has_a_rate_and_a_limit_of_its_own(faults: Faults) -> None:
     app, cls = an_app(faults)
     bounds = Policy(rate=Rate(rate=1, per=60, burst=3), limit=1, queue=QueueConfig(length=0), retry=None)
@@ -249,6 +259,7 @@ async def test_a_client_has_a_rate_and_a_limit_of_its_own(faults: Faults) -> Non
         assert (counted(connection)["shed"], counted(connection)["limited"]) == (1, 1)
 
 
+@virtual
 async def test_who_listens_is_told_of_each_attempt(faults: Faults) -> None:
     app, cls = an_app(faults, Policy(retry=GENEROUS))
     work, events = app.client(cls), list[PolicyEvent]()
@@ -261,7 +272,7 @@ async def test_who_listens_is_told_of_each_attempt(faults: Faults) -> None:
     async with Cluster(app, nodes=1) as cluster, calling(app, cluster) as connection:
         await work.once()
         assert [(e.kind, e.name, e.attempt) for e in events] == [("attempt", "Work.once", 1)]
-        assert events[0].target == connection.runtime.bindings[MemberDirectory].endpoints("Work")[0].address
+        assert events[0].target == cluster.nodes[0].wire_address
         events.clear()
         faults.failing = {"1"}
         with pytest.raises(Unavailable):
@@ -272,6 +283,7 @@ async def test_who_listens_is_told_of_each_attempt(faults: Faults) -> None:
         assert "attempt" not in counted(connection), "what is counted at every call is counted elsewhere"
 
 
+@virtual
 async def test_a_wrong_override_refuses_the_start(faults: Faults) -> None:
     app, _ = an_app(faults)
     for table, says in (

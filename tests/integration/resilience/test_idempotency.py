@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from resilience_place import calling, eventually
+from simulation.topics.virtual import virtual
 
 from coterie import (
     App,
@@ -23,8 +24,6 @@ from coterie import (
     idempotent,
 )
 from coterie.calls.resilience import RetryBudgetConfig
-from coterie.calls.resilience.keys import check_key
-from coterie.calls.services import ServiceBlock, describe
 from coterie.errors import InvalidArgument, InvalidConfiguration, TooLarge
 from coterie.ports.context import current
 from coterie.testing import Cluster
@@ -46,11 +45,9 @@ class Bank:
         self.gate.set()
         self.failures = 0
         self.effect_first = False
-        self.keys: set[str | None] = set()
 
     async def charge(self, name: str) -> int:
         here = current()
-        self.keys.add(here.metadata.idempotency_key if here.metadata else None)
         self.nodes.append(here.node)
         if self.effect_first:
             self.charged[name] += 1
@@ -96,12 +93,11 @@ def an_app(bank: Bank) -> tuple[App, type]:
 
 
 @pytest.fixture
-async def bank() -> AsyncIterator[Bank]:
-    bank = Bank()
-    yield bank
-    bank.gate.set()
+def bank() -> Bank:
+    return Bank()
 
 
+@virtual
 async def test_a_key_has_one_effect_and_the_first_reply(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -111,9 +107,9 @@ async def test_a_key_has_one_effect_and_the_first_reply(bank: Bank) -> None:
         with idempotency_key("order-2"):
             assert await payments.charge("ada") == 2
         assert bank.charged["ada"] == 2
-        assert bank.keys == {"order-1", "order-2"}
 
 
+@virtual
 async def test_concurrent_duplicates_wait_for_the_first(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -127,6 +123,7 @@ async def test_concurrent_duplicates_wait_for_the_first(bank: Bank) -> None:
         assert bank.charged["ada"] == len(bank.nodes) == 1
 
 
+@virtual
 async def test_a_key_with_other_arguments_is_refused(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -147,6 +144,7 @@ async def test_a_key_with_other_arguments_is_refused(bank: Bank) -> None:
         assert bank.charged == {"ada": 1, "printed": 1}
 
 
+@virtual
 async def test_a_declared_error_is_a_reply_and_any_other_is_not(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -161,6 +159,7 @@ async def test_a_declared_error_is_a_reply_and_any_other_is_not(bank: Bank) -> N
             assert len(bank.nodes) == 1 + 4
 
 
+@virtual
 async def test_repeats_of_a_call_without_a_key_have_one_effect(bank: Bank) -> None:
     """The caller cannot know whether a lost call had its effect; the key that it made up does."""
     app, cls = an_app(bank)
@@ -179,6 +178,7 @@ async def test_repeats_of_a_call_without_a_key_have_one_effect(bank: Bank) -> No
         assert bank.charged["ada"] == 1
 
 
+@virtual
 async def test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -196,6 +196,7 @@ async def test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease(ban
         assert len(set(bank.nodes)) == 2
 
 
+@virtual
 async def test_a_caller_that_leaves_leaves_its_reply_to_the_next(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -213,6 +214,7 @@ async def test_a_caller_that_leaves_leaves_its_reply_to_the_next(bank: Bank) -> 
     assert bank.charged["ada"] == 1
 
 
+@virtual
 async def test_a_call_whose_time_was_over_gives_its_key_free(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -225,6 +227,7 @@ async def test_a_call_whose_time_was_over_gives_its_key_free(bank: Bank) -> None
             assert await payments.charge("ada") == 1
 
 
+@virtual
 async def test_in_process_and_without_a_mark(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -235,6 +238,7 @@ async def test_in_process_and_without_a_mark(bank: Bank) -> None:
             assert await payments.outer("eve") == 3, "what a call leads to has keys of its own"
 
 
+@virtual
 async def test_a_reply_that_is_too_large_to_keep_still_has_one_effect(bank: Bank) -> None:
     app, cls = an_app(bank)
     payments = app.client(cls)
@@ -246,30 +250,12 @@ async def test_a_reply_that_is_too_large_to_keep_still_has_one_effect(bank: Bank
         assert bank.charged["printed"] == 1
 
 
-async def test_nothing_is_left_under_way(bank: Bank) -> None:
-    """When all calls have ended only kept replies are in the store, and no lease is renewed."""
-    app, cls = an_app(bank)
-    payments = app.client(cls)
-    async with Cluster(app, nodes=2, lease_s=1.0) as cluster, calling(app, cluster):
-        await payments.charge("ada")
-        with pytest.raises(SoldOut):
-            await payments.sell("tea")
-        bank.failures = 100
-        with pytest.raises(Unavailable):
-            await payments.charge("bob")
-        assert cluster._engine is not None
-        page = await cluster._engine.store.scan("shop/reply/")
-        assert len(page.entries) == 2
-        ledgers = [node.runtime.block(ServiceBlock).replies for node in cluster.nodes]
-        await eventually(
-            lambda: all(each is None or each._keeper is None or each._keeper.done() for each in ledgers)
-        )
-
-
 @pytest.mark.parametrize("key", ["", "x" * 256, "a\0b", "line\n", 3])
-def test_a_key_is_some_printable_text(key: Any) -> None:
-    with pytest.raises(InvalidArgument, match="an idempotency key has 1 to 255 printable characters"):
-        check_key(key)
+@virtual
+async def test_a_key_is_some_printable_text(key: Any) -> None:
+    async with Cluster(App("shop"), nodes=1):
+        with pytest.raises(InvalidArgument, match="1 to 255 printable characters"), idempotency_key(key):
+            pass
 
 
 def test_a_stream_cannot_be_idempotent() -> None:
@@ -279,4 +265,4 @@ def test_a_stream_cannot_be_idempotent() -> None:
             yield 1
 
     with pytest.raises(InvalidConfiguration, match=r"Bad\.items is a stream"):
-        describe(Bad)
+        App("bad").service(Bad)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 from resilience_place import calling
+from simulation.topics.virtual import virtual
 
 from coterie import (
     App,
@@ -129,6 +130,7 @@ ACTS = [
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("before", [*ACTS, "reads", "a refusal", "nothing"])
+@virtual
 async def test_not_applied_is_true_of_the_whole_call(before: str, place: str) -> None:
     async with caller(place):
         with pytest.raises(Conflict, match="is not at version 9") as caught:
@@ -138,6 +140,7 @@ async def test_not_applied_is_true_of_the_whole_call(before: str, place: str) ->
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("before", ["a put", "nothing"])
+@virtual
 async def test_so_it_is_of_a_stream(before: str, place: str) -> None:
     async with caller(place):
         items = worker.stream(before)
@@ -148,6 +151,7 @@ async def test_so_it_is_of_a_stream(before: str, place: str) -> None:
 
 
 @pytest.mark.parametrize("place", PLACES)
+@virtual
 async def test_a_method_that_knows_better_says_so(place: str) -> None:
     async with caller(place):
         with pytest.raises(Conflict, match="it was undone") as caught:
@@ -164,10 +168,12 @@ async def fail_in_the_second_step() -> tuple[int, Outcome]:
     return len(starts), caught.value.outcome
 
 
+@virtual
 async def test_a_call_of_which_one_half_happened_is_not_repeated() -> None:
     assert await fail_in_the_second_step() == (1, Outcome.UNKNOWN)
 
 
+@virtual
 async def test_it_would_be_if_nobody_kept_in_mind_what_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Call, "acted", property(lambda _call: False, lambda _call, _value: None))
     begun, outcome = await fail_in_the_second_step()

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import pytest
@@ -14,42 +13,42 @@ import test_cluster_policies as policies
 import test_idempotency as idempotency
 import test_server_limits as server_limits
 import test_who_takes_calls as who_takes_calls
+from safeguards import without
 
 from coterie.calls.resilience import AdmissionQueue, Ejection, Limiter, Retry, RetryBudget
 from coterie.calls.services import Dispatcher, MethodSpec
 from coterie.calls.services.binding import ServiceBinding
 from coterie.calls.services.dispatch import Hosted
 from coterie.calls.services.remote import Pending, Remote
-from coterie.calls.services.replies import Replies, _encode, _KeyRecord
 from coterie.errors import CoterieError
 from coterie.node import NodeConfig
-from coterie.ports.store import Commit, Put
 
+CAUGHT = (AssertionError, pytest.fail.Exception, CoterieError, TimeoutError)
 Replacements = Mapping[tuple[type, str], Any]
 
 
 @dataclasses.dataclass(frozen=True)
 class Mutant:
-    caught_by: Callable[[], Awaitable[None]]
+    caught_by: Callable[[], None]
     replacements: Replacements
 
 
 MUTANTS: dict[str, Mutant] = {}
 
 
-def mutant(caught_by: Callable[[], Awaitable[None]]) -> Callable[[Callable[[], Replacements]], None]:
+def mutant(caught_by: Callable[[], None]) -> Callable[[Callable[[], Replacements]], None]:
     def register(build: Callable[[], Replacements]) -> None:
         MUTANTS[build.__name__] = Mutant(caught_by, build())
 
     return register
 
 
-def with_faults(test: Callable[[policies.Faults], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
-    return lambda: test(policies.Faults())
+def with_faults(test: Callable[..., None]) -> Callable[[], None]:
+    return lambda: test(faults=policies.Faults())
 
 
-def with_bank(test: Callable[[idempotency.Bank], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
-    return lambda: test(idempotency.Bank())
+def with_bank(test: Callable[..., None]) -> Callable[[], None]:
+    return lambda: test(bank=idempotency.Bank())
 
 
 async def enter_and_forget(self: Dispatcher, hosted: Hosted, deadline: float | None) -> None:
@@ -113,57 +112,6 @@ def makes_up_no_key() -> Replacements:
         return whole(self, plan, body, None, *rest)
 
     return {(ServiceBinding, "_pending"): pending}
-
-
-@mutant(with_bank(idempotency.test_a_key_has_one_effect_and_the_first_reply))
-def claims_what_is_claimed() -> Replacements:
-    """The claim does not check that there is none: a double effect."""
-
-    async def claim(self: Replies, stored: str, claim: Any) -> int:
-        lease = await self._lease_for_claims()
-        return await self._store.commit(Commit((Put(stored, _encode(claim), lease),)))
-
-    return {(Replies, "_claim"): claim}
-
-
-@mutant(with_bank(idempotency.test_concurrent_duplicates_wait_for_the_first))
-def does_not_wait() -> Replacements:
-    async def settled(self: Replies, method: Any, stored: str, digest: bytes) -> Any:
-        entry = await self._store.get(stored)
-        if entry is not None and b"\xa5" not in entry.value:
-            await self._store.commit(Commit((), (stored,)))
-        return None
-
-    return {(Replies, "_settled"): settled}
-
-
-@mutant(with_bank(idempotency.test_a_call_whose_time_was_over_gives_its_key_free))
-def keeps_the_claims_of_failed_calls() -> Replacements:
-    async def end(self: Replies, ending: Any) -> None: ...
-
-    return {(Replies, "_end"): end, (Replies, "_end_later"): lambda self, ending: None}
-
-
-@mutant(with_bank(idempotency.test_a_caller_that_leaves_leaves_its_reply_to_the_next))
-def cancels_the_method_with_its_caller() -> Replacements:
-    whole = Replies._claim
-
-    async def run(self: Replies, method: Any, key: str, arguments: Any, work: Any) -> bytes:
-        stored = self._prefix + f"{method.target}/{key}"
-        claim = _KeyRecord(b"", self._entropy.identifier())
-        version = await whole(self, stored, claim)
-        assert version is not None
-        return await self._run(stored, claim, version, work)
-
-    return {(Replies, "run"): run}
-
-
-@mutant(with_bank(idempotency.test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease))
-def claims_for_ever() -> Replacements:
-    async def claiming(self: Replies) -> int:
-        return 0
-
-    return {(Replies, "_lease_for_claims"): claiming}
 
 
 @mutant(with_bank(idempotency.test_a_key_with_other_arguments_is_refused))
@@ -230,12 +178,24 @@ def tells_nobody_its_weight() -> Replacements:
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-async def test_mutants_are_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutants_are_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = MUTANTS[name]
-    async with asyncio.timeout(300):
-        await broken.caught_by()
     for (owner, attribute), replacement in broken.replacements.items():
         monkeypatch.setattr(owner, attribute, replacement)
-    with pytest.raises((AssertionError, pytest.fail.Exception, CoterieError, TimeoutError)):
-        async with asyncio.timeout(4):  # A mutant may hang where the whole answers.
-            await broken.caught_by()
+    with pytest.raises(CAUGHT):
+        broken.caught_by()
+
+
+@pytest.mark.parametrize(
+    ("safeguard", "test"),
+    [
+        ("replies", idempotency.test_a_key_has_one_effect_and_the_first_reply),
+        ("replies", idempotency.test_concurrent_duplicates_wait_for_the_first),
+        ("release after a failure", idempotency.test_a_call_whose_time_was_over_gives_its_key_free),
+        ("outliving the caller", idempotency.test_a_caller_that_leaves_leaves_its_reply_to_the_next),
+        ("takeover", idempotency.test_when_the_first_dies_a_duplicate_runs_it_again_after_its_lease),
+    ],
+)
+def test_idempotent_calls_need_each_safeguard(safeguard: str, test: Callable[..., None]) -> None:
+    with without(safeguard), pytest.raises(CAUGHT):
+        test(bank=idempotency.Bank())

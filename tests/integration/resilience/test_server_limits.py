@@ -6,7 +6,8 @@ import asyncio
 from collections import Counter
 
 import pytest
-from resilience_place import calling, eventually
+from resilience_place import calling, eventually, waiting
+from simulation.topics.virtual import virtual
 
 from coterie import App, Outcome, Overloaded, Policy, Retry, priority
 from coterie.calls.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig
@@ -48,6 +49,7 @@ def an_app(site: Site, app_policy: Policy | None, limit: int | AdaptiveLimitConf
     return app, Work
 
 
+@virtual
 async def test_callers_that_are_turned_away_go_elsewhere() -> None:
     site = Site()
     app, cls = an_app(site, PATIENT, 2)
@@ -58,6 +60,7 @@ async def test_callers_that_are_turned_away_go_elsewhere() -> None:
     assert set(site.most.values()) == {2}
 
 
+@virtual
 async def test_who_waits_too_long_is_turned_away_and_nothing_has_happened() -> None:
     site = Site()
     app, cls = an_app(site, Policy(retry=None), 1)
@@ -74,6 +77,7 @@ async def test_who_waits_too_long_is_turned_away_and_nothing_has_happened() -> N
     assert site.order == ["first"]
 
 
+@virtual
 async def test_the_important_go_first() -> None:
     site = Site()
     app, cls = an_app(site, PATIENT, 1)
@@ -82,15 +86,15 @@ async def test_the_important_go_first() -> None:
         calls = [asyncio.ensure_future(work.usual("first"))]
         await eventually(lambda: site.order)
         calls.append(asyncio.ensure_future(work.usual("later")))
-        [limiter] = cluster.nodes[0]._dispatcher._methods["Work.usual"].limiters  # type: ignore[union-attr]
-        await eventually(lambda: limiter.waiting == 1)
+        await eventually(lambda: waiting(cluster.nodes[0])["Work"] == 1)
         calls.append(asyncio.ensure_future(work.urgent("urgent")))
-        await eventually(lambda: limiter.waiting == 2)
+        await eventually(lambda: waiting(cluster.nodes[0])["Work"] == 2)
         site.gate.set()
         await asyncio.gather(*calls)
     assert site.order == ["first", "urgent", "later"]
 
 
+@virtual
 async def test_an_adaptive_limit_lets_ordinary_work_through() -> None:
     site = Site()
     app, cls = an_app(site, Policy(retry=None), AdaptiveLimitConfig())
@@ -101,6 +105,7 @@ async def test_an_adaptive_limit_lets_ordinary_work_through() -> None:
     assert len(site.order) == 100
 
 
+@virtual
 async def test_nobody_waits_where_there_is_no_queue() -> None:
     site, app = Site(), App("shop", policy=Policy(retry=None))
 

@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 from resilience_place import calling, eventually
+from simulation.topics.virtual import virtual
 
 from coterie import App
 from coterie.calls.resilience import Balancer, LeastRequests, Local, Weighted
@@ -35,6 +36,7 @@ def an_app(site: Site) -> tuple[App, type]:
     return app, Work
 
 
+@virtual
 async def test_a_canary_gets_its_twentieth() -> None:
     site = Site()
     app, cls = an_app(site)
@@ -48,6 +50,7 @@ async def test_a_canary_gets_its_twentieth() -> None:
 
 
 @pytest.mark.parametrize("inner", [LeastRequests(), Weighted()])
+@virtual
 async def test_calls_stay_in_the_zone_of_their_caller(inner: Balancer) -> None:
     site = Site()
     app, cls = an_app(site)
@@ -68,6 +71,7 @@ async def test_calls_stay_in_the_zone_of_their_caller(inner: Balancer) -> None:
         assert min(site.calls.values()) > 0, "a zone without the service calls all others"
 
 
+@virtual
 async def test_a_node_that_drains_finishes_what_it_has_and_gets_nothing_new() -> None:
     site = Site()
     app, cls = an_app(site)
@@ -79,7 +83,7 @@ async def test_a_node_that_drains_finishes_what_it_has_and_gets_nothing_new() ->
         assert site.calls["1"] > 0
         before = site.calls["1"]
         drained = asyncio.ensure_future(cluster.nodes[0].drain())
-        await eventually(lambda: cluster.nodes[0]._draining)
+        await asyncio.sleep(0.01)
         later = [asyncio.ensure_future(work.once()) for _ in range(10)]
         await eventually(lambda: site.calls.total() == 20)
         assert site.calls["1"] == before

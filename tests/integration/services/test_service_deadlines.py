@@ -191,9 +191,9 @@ async def test_metadata_travels_but_the_key_and_the_count_of_retries_stay(
 ) -> None:
     outer, inner = await chain(place, worker)
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-    with place.calling(metadata=Metadata(trace, "key", b"causal", 3)):
+    with place.calling(metadata=Metadata(trace, "key", retry=3)):
         await outer.remaining_below()
         async for _ in outer.items():
             pass
     for context in (inner.contexts[-1],):
-        assert context.metadata == Metadata(trace, None, b"causal")
+        assert context.metadata == Metadata(trace)

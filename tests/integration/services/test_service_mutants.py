@@ -214,7 +214,7 @@ def tries_the_same_node_again() -> Replacements:
 
     def choose(self: Router, tried: Any, **_: Any) -> Peer | None:
         found = [endpoint.address for endpoint in self.endpoints if endpoint.node == "b"]
-        return self._peers[found[0]] if found else None
+        return self._peers[found[0]] if found and len(tried) < 10 else None  # Else it would never yield.
 
     return {(Router, "choose"): choose}
 

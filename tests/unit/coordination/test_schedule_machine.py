@@ -1,24 +1,14 @@
-"""Schedules: which tick is next, what becomes of those that nobody ran, and one run of each on real nodes."""
+"""Which tick is next, and what becomes of those that nobody ran: the decisions, without I/O."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from itertools import pairwise
 from typing import Any
 
 import msgspec
 import pytest
-from coordination_place import LEASE_S, Place, on, until
 
-from coterie import App
-from coterie.errors import Fenced, InvalidConfiguration, Unavailable
-from coterie.ports.store import Batch, Change, Commit
-from coterie.state.coordination import Coordination, Lock
-from coterie.state.coordination.node_lease import NodeLease
-from coterie.testing import Cluster
-from coterie.work.schedules import Every, Job, JobPolicy, JobRunner, Run, RunStatus, Tick
+from coterie.ports.store import Batch, Change
+from coterie.work.schedules import Every, JobPolicy, Run, RunStatus
 from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, finished
 
 TENS = Every(10)
@@ -177,167 +167,6 @@ def test_the_history_is_bounded_and_running_ones_stay_in_it() -> None:
         record = after
     assert slow in record.runs
     assert len(record.runs) <= 51
-
-
-def test_nonsense_is_refused() -> None:
-    app = App("ticking")
-    for policy in ({"missed": "never"}, {"overlap": "yes"}, {"crashed": "no"}, {"grace_s": -1}):
-        with pytest.raises(InvalidConfiguration, match=next(iter(policy))):
-            JobPolicy(**policy)  # type: ignore[arg-type]
-
-    async def takes_two(a: int, b: int) -> None: ...
-
-    with pytest.raises(InvalidConfiguration, match="takes no parameters, or one"):
-        app.every(5)(takes_two)
-
-    async def tidy() -> None: ...
-
-    app.cron("@daily")(tidy)
-    with pytest.raises(InvalidConfiguration, match="scheduled function 'tidy' twice"):
-        app.every(5)(tidy)
-
-
-async def test_each_tick_runs_once_in_the_cluster_also_when_nodes_die() -> None:
-    app, runs = App("ticking"), []
-
-    @app.every(0.1, policy=JobPolicy(missed="all", overlap="queue"))
-    async def count(tick: Tick) -> None:
-        runs.append(tick.due)
-
-    async with Cluster(app, nodes=3, lease_s=1.0) as cluster:
-        await until(lambda: len(runs) >= 5)
-        await cluster.kill(0)
-        await until(lambda: len(runs) >= 10)
-        history = await count.history()
-        assert {run.status for run in history} <= {RunStatus.DONE, RunStatus.RUNNING}
-        assert [run.tick for run in history] == sorted({run.tick for run in history})
-    assert len(set(runs)) == len(runs)
-    assert all(b - a == pytest.approx(0.1, abs=1e-3) for a, b in pairwise(runs))
-
-
-async def test_a_run_is_run_again_when_its_node_dies_and_the_dead_one_cannot_write() -> None:
-    app = App("ticking")
-    numbers = app.map("numbers", int)
-    attempts: list[Tick] = []
-
-    @app.every(0.5, policy=JobPolicy(overlap="skip", missed="skip", grace_s=60))
-    async def work(tick: Tick) -> None:
-        attempts.append(tick)
-        if len(attempts) == 1:
-            await asyncio.Event().wait()
-        await numbers.put("done", tick.attempt, fence=tick)
-
-    async with Cluster(app, nodes=2, lease_s=1.0) as cluster:
-        await until(lambda: attempts)
-        (first,) = attempts
-        (running,) = [run for run in await work.history() if run.status is RunStatus.RUNNING]
-        await cluster.kill(next(n for n, node in enumerate(cluster.nodes) if node.name == running.node))
-        await until(lambda: len(attempts) > 1)
-        assert (attempts[1].due, attempts[1].attempt) == (first.due, 2)
-        from coterie.ports.context import CURRENT
-
-        CURRENT.set(cluster.nodes[0].call)
-        with pytest.raises(Fenced):
-            await numbers.put("done", 99, fence=first)
-        await until(lambda: numbers_done(numbers))
-
-
-async def numbers_done(numbers: Any) -> bool:
-    return await numbers.get("done") is not None
-
-
-async def test_a_function_that_raises_is_written_down_and_runs_again_at_the_next_tick() -> None:
-    app, runs = App("ticking"), []
-
-    @app.every(0.1)
-    async def fail() -> None:
-        runs.append(1)
-        raise ValueError("not today")
-
-    async with Cluster(app, nodes=1):
-        await until(lambda: len(runs) > 2)
-        failed = [run for run in await fail.history() if run.status is RunStatus.FAILED]
-        assert failed[0].error == "ValueError: not today"
-    assert isinstance(fail, Job)
-    with pytest.raises(ValueError, match="not today"):
-        await fail()
-
-
-async def test_a_stray_cancellation_is_a_failure_of_the_run_and_not_a_crash() -> None:
-    app, runs = App("ticking"), []
-
-    @app.every(0.1)
-    async def unlucky(tick: Tick) -> None:
-        runs.append(tick.attempt)
-        pooled = asyncio.create_task(asyncio.sleep(60))
-        asyncio.get_running_loop().call_soon(pooled.cancel)
-        await pooled
-
-    async with Cluster(app, nodes=1):
-        await until(lambda: len(runs) > 2)
-        ended = [run for run in await unlucky.history() if run.ended]
-        assert {run.status for run in ended} == {RunStatus.FAILED}
-        assert ended[0].error.startswith("CancelledError")
-    assert set(runs) == {1}
-
-
-class Runs:
-    """What a schedule runs: it goes on until it is cancelled."""
-
-    def __init__(self) -> None:
-        self.attempts: list[int] = []
-
-    async def work(self, tick: Tick) -> None:
-        self.attempts.append(tick.attempt)
-        await asyncio.Event().wait()
-
-    @asynccontextmanager
-    async def following(self, binding: Coordination) -> AsyncIterator[None]:
-        runner = JobRunner(Job("work", self.work, Every(0.1), JobPolicy()), binding)
-        following = asyncio.create_task(runner.run())
-        try:
-            yield
-        finally:
-            following.cancel()
-            await asyncio.gather(following, return_exceptions=True)
-
-
-async def test_a_run_whose_lease_was_lost_while_it_was_decided_is_not_begun(place: Place) -> None:
-    runs = Runs()
-    commit = place.store.commit
-
-    async def losing(wanted: Commit) -> int:
-        revision = await commit(wanted)
-        if any(put.lease for put in wanted.puts) and not lost:
-            lost.append(await binding.queues.node_leases.current())
-            lost[0].lose("its lease was lost")
-        return revision
-
-    lost: list[NodeLease] = []
-    place.store.commit = losing  # type: ignore[method-assign]
-    async with on(place.node()) as binding, runs.following(binding):
-        await until(lambda: runs.attempts)
-        assert runs.attempts == [2], "the first attempt is over as soon as it began"
-
-
-async def test_a_run_is_not_taken_for_an_earlier_attempt_that_had_no_answer(place: Place) -> None:
-    runs = Runs()
-    commit = place.store.commit
-
-    async def mute(wanted: Commit) -> int:
-        revision = await commit(wanted)
-        if any("/alive/" in put.key for put in wanted.puts) and not unanswered:
-            unanswered.append(revision)
-            raise Unavailable("no answer")
-        return revision
-
-    unanswered: list[int] = []
-    place.store.commit = mute  # type: ignore[method-assign]
-    # With a lock, so that the lease of the first attempt lives on.
-    async with on(place.node()) as binding, Lock("y"), runs.following(binding):
-        await until(lambda: runs.attempts)
-        await asyncio.sleep(1.5 * LEASE_S)  # While it is renewed several times.
-        assert runs.attempts == [2]
 
 
 def test_a_snapshot_that_was_under_way_takes_back_nothing_that_this_node_wrote_since() -> None:
