@@ -152,7 +152,7 @@ async def bench(folder: Path, seconds: float) -> AsyncIterator[Bench]:
     engine = await open_sqlite(folder / "coterie.db")
     raw = RawWriter(folder / "raw.db")
     words = StrongMap("words", bytes)
-    binding = MapBinding(store=engine.store, prefix="bench/map/words/", entropy=SystemEntropy())
+    binding = MapBinding(words, engine.store, "bench/map/words/", SystemEntropy())
     token = CURRENT.set(Call("bench", Bindings({(MapBinding, words): binding})))
     try:
         opened = Bench(engine, words, raw, folder / "raw.db", seconds)

@@ -21,8 +21,8 @@ from ..gateway.admin.values import json_of
 from ..kernel import Runtime
 from ..ports.codec import codec_for
 from ..state.merged.maps import MergedMap
+from ..state.strong import Item
 from ..state.strong.counters import StrongCounter
-from ..state.strong.maps import Item
 from .generator import Program, command, view
 from .options import as_json, engine_options, tenant
 from .output import echo, json_line, pick, print_json, print_rows, print_table, visible

@@ -23,8 +23,8 @@ from ..state.coordination.coordination import Coordination
 from ..state.merged.access import Access
 from ..state.merged.maps import MergedMap
 from ..state.strong import StrongMap
+from ..state.strong.binding import MapBinding
 from ..state.strong.catalog import Catalog
-from ..state.strong.maps import MapBinding
 from ..state.strong.transactions import Transactional, TransactionBinding
 from ..work.actors.spec import ActorSpec
 from ..work.schedules.schedule import Job, JobRunner, Tick
@@ -68,7 +68,7 @@ class EdgeBlock(Block):
         for name, declared in app.declared(StrongMap).items():
             store: Any = CentreStore(runtime, self.edge, name)
             bindings[MapBinding, declared] = MapBinding(
-                store=store, prefix=store.prefix, entropy=runtime.ports.entropy, operations=runtime.operations
+                declared, store, store.prefix, runtime.ports.entropy, runtime.operations
             )
         self._route_calls()
         self._refuse_messages()
@@ -79,7 +79,7 @@ class EdgeBlock(Block):
         app, bindings = self.runtime.app, self.runtime.bindings
         bindings.refuse(Coordination, partial(centre_only, "locks, elections, barriers or sequences"))
         for kind in (TransactionBinding, Catalog):
-            bindings.refuse(kind, partial(centre_only, "transactions, put_many, indexes or ttl_s"))
+            bindings.refuse(kind, partial(centre_only, "transactions, indexes or caches"))
         bindings.refuse(Runs, partial(centre_only, "workflows"))
         where = "" if self.runtime.node else " from another process"
         for what, declared in app.everything:

@@ -10,6 +10,7 @@ from ..kernel import Runtime
 from ..ports.context import Metadata, current
 from ..ports.store import Entry, Page
 from ..state.strong import StrongMap
+from ..state.strong.binding import binding_of
 from ..state.strong.deadlines import deadline_of
 from .checks import admit, for_tenant, within_tenant
 from .protocol import BATCH_BYTES, Invoke, Read, Scan, Write
@@ -21,7 +22,7 @@ _PAGE_KEYS = 50
 
 async def _plain(mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
     """Leave out the time to live, which the edge's clock could not judge."""
-    if (entry := await mapping.unexpired(entry)) is None or not deadline_of(entry):
+    if (entry := await binding_of(mapping).unexpired(entry)) is None or not deadline_of(entry):
         return entry
     return Entry(entry.key, mapping.sealed(entry.key, mapping.opened(entry)), entry.version)
 
@@ -30,8 +31,8 @@ async def read(mapping: StrongMap[Any], request: Read) -> Entry | None:
     """Return an entry as it is stored."""
     admit("read", mapping.name)
     with within_tenant(mapping, request.key) as key:
-        binding, stored = mapping.locate(key)
-        return await _plain(mapping, await binding.store.get(stored))
+        binding = binding_of(mapping)
+        return await _plain(mapping, await binding.store.get(binding.locate(key)))
 
 
 async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
@@ -39,7 +40,8 @@ async def scan(mapping: StrongMap[Any], request: Scan) -> Page:
     admit("read", mapping.name)
     entries, after, room = list[Entry](), request.after, BATCH_BYTES
     with within_tenant(mapping, request.prefix) as prefix:
-        binding, stored = mapping.locate_prefix(prefix)
+        binding = binding_of(mapping)
+        stored = binding.locate_prefix(prefix)
         while True:
             page = await binding.store.scan(stored, after=after, limit=min(request.limit, _PAGE_KEYS))
             for each in page.entries:
@@ -55,7 +57,8 @@ async def write(mapping: StrongMap[Any], request: Write) -> int:
     """Write through the map's handle, which checks the type and keeps the indexes."""
     admit("write", mapping.name)
     with within_tenant(mapping, request.key) as key:
-        binding, stored = mapping.locate(key, "write")
+        binding = binding_of(mapping)
+        stored = binding.locate(key, "write")
         if request.value is None:
             await mapping.delete(key, expect=request.expect)
             return 0

@@ -27,7 +27,7 @@ from ..ports.background import Background
 from ..ports.repeats import Repeats
 from ..state.merged.block import ReplicationBlock
 from ..state.strong import StrongMap
-from ..state.strong.maps import MapBinding
+from ..state.strong.binding import MapBinding
 
 __all__ = ["TenantBlock"]
 
@@ -136,7 +136,7 @@ class TenantBlock(Block):
             began, written = self._time(), usage.written
             for declared in runtime.app.declared(StrongMap).values():
                 if declared.per_tenant:
-                    prefix = f"{runtime.bindings[MapBinding, declared].prefix}{quoted(tenant)}/"
+                    prefix = f"{runtime.bindings[MapBinding, declared].root}{quoted(tenant)}/"
                     async for page in pages(runtime.ports.store, prefix):
                         stored += sum(len(entry.key) + len(entry.value) for entry in page)
             if "replication" in runtime.app.features and not runtime.config.edge:

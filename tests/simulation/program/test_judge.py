@@ -17,6 +17,7 @@ from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Check, Commit, Entry, Fence, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.strong import MapBinding, Transactional, TransactionBinding
+from coterie.state.strong.draft import Draft
 from coterie.testing.simulation.program.judge import Broken, judge
 from coterie.testing.simulation.program.notebook import Notebook
 from coterie.testing.simulation.program.recording import RecordedStore
@@ -181,9 +182,7 @@ def app_on(lab: Lab) -> tuple[App, Any, Transactional[[], None], Call]:
     operations = Operations(recorders("node-1", lab.book, Holders(lambda prefix: Batch(0, (), True))))
     entropy = SystemEntropy()
     bindings = {
-        (MapBinding, stock): MapBinding(
-            store=lab.store, prefix=PREFIX, entropy=entropy, operations=operations
-        ),
+        (MapBinding, stock): MapBinding(stock, lab.store, PREFIX, entropy, operations),
         TransactionBinding: TransactionBinding(store=lab.store, entropy=entropy, operations=operations),
     }
     call = Call("node-1", Bindings(bindings))
@@ -202,7 +201,7 @@ async def test_a_transaction_that_runs_again_after_a_conflict_is_right(lab: Lab)
 async def test_a_transaction_whose_commit_checks_nothing_is_found(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Transaction, "_checks", lambda self: ())
+    monkeypatch.setattr(Draft, "checks", lambda self: ())
     _, stock, move, _ = app_on(lab)
     await move()
     assert await stock.get("a") == 1

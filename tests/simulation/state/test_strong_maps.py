@@ -29,6 +29,7 @@ from coterie import (
 from coterie.errors import InvalidConfiguration, NotRunning, TooLarge, Unsupported
 from coterie.gateway.admin.maps import delete_entry, put_entry
 from coterie.kernel.reading import read_all
+from coterie.state.strong import MapBinding
 from coterie.state.strong.catalog import Catalog
 from coterie.testing import Cluster
 from coterie.testing.simulation.world import run
@@ -134,7 +135,9 @@ async def test_a_node_that_has_never_seen_a_time_to_live_can_take_an_expired_key
         await numbers.put("a", 1, ttl_s=0.1)
         await cluster.kill(0)
         await asyncio.sleep(0.2)
-        assert not cluster.nodes[0].runtime.bindings[Catalog].expiries
+        expiry = cluster.nodes[0].runtime.bindings[MapBinding, numbers].expiry
+        assert expiry is not None
+        assert not expiry.in_use
         await numbers.put("a", 2, expect=0)
         assert await numbers.get("a") == 2
 
@@ -205,7 +208,7 @@ async def test_every_write_path_keeps_the_indexes() -> None:
         await users.delete("a|/")
         await within(lambda txn: [txn.delete(users, key) for key in "bcd"])
         assert await stored(cluster, "derived/") == []
-        assert not cluster.nodes[0].runtime.bindings[Catalog].counts["users", "lookup_by_scan"]
+        assert not cluster.nodes[0].runtime.bindings[Catalog].upkeep.counts["users", "lookup_by_scan"]
 
 
 @virtual
@@ -291,7 +294,7 @@ async def test_a_cache_is_bounded_and_a_watch_refreshes_it(limit: Any) -> None:
             await (numbers.delete("a") if value is None else numbers.put("a", value))
             await asyncio.sleep(0.01)
             assert await cache.get("a") == value
-        counts = cluster.nodes[0].runtime.bindings[Catalog].counts
+        counts = cluster.nodes[0].runtime.bindings[Catalog].upkeep.counts
         counts.clear()
         for key in "abacab":
             await cache.get(key)

@@ -12,7 +12,7 @@ from index_upgrade_scenarios import (
     two_versions_in_a_storm,
     unique_for_old_writers,
 )
-from mutation import fails_with_mutant
+from safeguards import fails_without
 from strong_map_scenarios import (
     batches_in_a_storm,
     cache_in_a_partition,
@@ -29,18 +29,8 @@ from strong_map_scenarios import (
     wrong_clocks,
 )
 
-from coterie import (
-    Unavailable,
-)
-from coterie.security.rekey import _Rekeying
-from coterie.state.strong import batches as maintenance
-from coterie.state.strong import index_records, writes
-from coterie.state.strong.caches import _Contents
-from coterie.state.strong.counters import StrongCounter
-from coterie.state.strong.expiry import ClusterClock, Expiry
-from coterie.state.strong.foreign_indexes import ForeignIndexes
-from coterie.state.strong.index_records import IndexRecords
-from coterie.state.strong.indexes import Index
+from coterie import Unavailable
+from coterie.state.strong import index_binding
 
 STORMS = (
     indexes_in_a_storm,
@@ -83,7 +73,7 @@ def test_the_promise_holds_in_a_storm(scenario: Any) -> None:
 
 @SLOW
 def test_a_node_may_die_at_every_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(index_records, "_PAGE", 2)
+    monkeypatch.setattr(index_binding, "_PAGE", 2)
     seed = 1
     while simulate(killed_at_a_commit, seed) >= seed:
         seed += 1
@@ -91,47 +81,37 @@ def test_a_node_may_die_at_every_commit(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(index_records, "_MAX_SCANNED", 0)
+    monkeypatch.setattr(index_binding, "_MAX_SCANNED", 0)
     with pytest.raises(Unavailable, match="still being built"):
         simulate(rolling_upgrade)
 
 
 @SLOW
 @pytest.mark.parametrize(
-    ("scenario", "function", "old", "new"),
+    ("scenario", "safeguard"),
     [
-        (
-            indexes_in_a_storm,
-            maintenance.maintain,
-            ".update(txn, keys)",
-            ".update(txn, keys); [txn._reads.pop(k) for k in keys]",
-        ),
-        (indexes_in_a_storm, IndexRecords._claim, "read_checked, txn, claims", "read_checked, txn, ()"),
-        (old_writers_in_a_storm, ForeignIndexes.amend, " + markers", ""),
-        (two_versions_in_a_storm, ForeignIndexes.answer, "txn._checks()", "()"),
-        (delayed_write, ForeignIndexes.repair, "Commit(markers)", "Commit()"),
-        (old_writers_in_a_storm, IndexRecords.catch_up, ", checks)", ")"),
-        (expiry_in_a_storm, Expiry._delete, "txn._checks()", "()"),
-        (
-            expiry_in_a_storm,
-            Expiry._fire,
-            "(deadline := deadline_of(entry))",
-            "(deadline := self._window(timer).start)",
-        ),
-        (counting_in_a_storm, StrongCounter._compact, ", checks)", ")"),
-        (batches_in_a_storm, writes.get_many, "if atomic:", "if False:"),
-        (cache_in_a_partition, _Contents.get, "now >= slot.valid_until", "False"),
-        (wrong_clock_alone, ClusterClock._synchronize, "votes < self._votes", "False"),
-        (wrong_clock_alone, Expiry.unexpired, "not self._clock.agreed", "False"),
-        (wrong_clocks, ClusterClock._synchronize, "[:_VOTERS]", "[:0]"),
-        (rolling_upgrade, Index.__init__, "fingerprint(function,", "fingerprint(None,"),
-        (old_caller, ForeignIndexes.amend, "_markers(marked, commit, combined=True)", "()"),
-        (existing_data, IndexRecords.update, "if not self._ready", "if False"),
-        (rotating_keys, _Rekeying._rewrite, "deadline_of(entry)", "0"),
-        (killed_at_a_commit, StrongCounter.add, "await current_step", "None and current_step"),
+        (indexes_in_a_storm, "checks of entries"),
+        (indexes_in_a_storm, "guards of unique terms"),
+        (two_versions_in_a_storm, "guards for writers without the index"),
+        (old_writers_in_a_storm, "markers of pending entries"),
+        (delayed_write, "markers of pending entries"),
+        (old_caller, "combined markers"),
+        (old_writers_in_a_storm, "checks of markers"),
+        (rolling_upgrade, "fingerprints of indexes"),
+        (existing_data, "unique terms wait for the backfill"),
+        (expiry_in_a_storm, "checks of entries"),
+        (expiry_in_a_storm, "timers are compared with deadlines"),
+        (wrong_clocks, "median of the clocks"),
+        (wrong_clock_alone, "fewer clocks cannot move the time"),
+        (wrong_clock_alone, "expiry needs an agreed time"),
+        (rotating_keys, "rekey keeps deadlines"),
+        (counting_in_a_storm, "checks of entries"),
+        (killed_at_a_commit, "additions are steps"),
+        (batches_in_a_storm, "checks of entries"),
+        (cache_in_a_partition, "bound of caches"),
     ],
 )
-def test_a_missing_safeguard_is_found(scenario: Any, function: Any, old: str, new: str) -> None:
-    with fails_with_mutant(function, old, new):
+def test_a_missing_safeguard_is_found(scenario: Any, safeguard: str) -> None:
+    with fails_without(safeguard):
         for seed in range(20):
             simulate(scenario, seed)

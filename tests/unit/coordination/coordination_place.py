@@ -91,7 +91,7 @@ class Place:
             **{"lease_s": LEASE_S, **config},
         )
         self.nodes.append(binding)
-        numbers = MapBinding(store=self.store, prefix="app/map/numbers/", entropy=SystemEntropy())
+        numbers = MapBinding(self.numbers, self.store, "app/map/numbers/", SystemEntropy())
         return Call(name, Bindings({Coordination: binding, (MapBinding, self.numbers): numbers}))
 
     async def close(self) -> None:

@@ -38,7 +38,7 @@ class Home:
     def add(self, declared: StrongMap[Any]) -> StrongMap[Any]:
         self._maps.add(declared)
         self.bindings[MapBinding, declared] = MapBinding(
-            store=self.store, prefix=f"app/map/{declared.name}/", entropy=SystemEntropy()
+            declared, self.store, f"app/map/{declared.name}/", SystemEntropy()
         )
         return declared
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from safeguards import without
 
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, Unavailable
@@ -46,11 +47,9 @@ async def test_money_is_neither_made_nor_lost(accounts: StrongMap[int]) -> None:
     assert await run_bank(accounts) == 400
 
 
-async def test_the_bank_notices_a_commit_that_checks_nothing(
-    accounts: StrongMap[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Transaction, "_checks", lambda _self: ())
-    assert await run_bank(accounts) != 400
+async def test_the_bank_notices_a_commit_that_checks_nothing(accounts: StrongMap[int]) -> None:
+    with without("checks of entries"):
+        assert await run_bank(accounts) != 400
 
 
 async def test_a_transaction_sees_its_own_writes_and_one_value_of_others(accounts: StrongMap[int]) -> None:
@@ -167,14 +166,11 @@ async def test_an_error_decided_on_two_states_is_not_raised(accounts: StrongMap[
     assert await torn_reader(accounts)() == 1
 
 
-async def test_without_the_check_of_what_was_seen_it_would_be(
-    accounts: StrongMap[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def anything(_self: Transaction) -> bool:
-        return True
-
-    monkeypatch.setattr(Transaction, "_saw_one_state", anything)
-    with pytest.raises(AssertionError, match="never there together"):
+async def test_without_the_check_of_what_was_seen_it_would_be(accounts: StrongMap[int]) -> None:
+    with (
+        without("errors of torn reads are not raised"),
+        pytest.raises(AssertionError, match="never there together"),
+    ):
         await torn_reader(accounts)()
 
 

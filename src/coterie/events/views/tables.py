@@ -7,7 +7,8 @@ import math
 import msgspec
 
 from ...kernel import Runtime
-from ...state.strong import MapBinding, StrongMap, TransactionBinding
+from ...state.strong import StrongMap
+from ...state.strong.catalog import Catalog
 from .operators import Cell
 
 __all__ = ["CONTROL", "Control", "Position", "Tables", "read_timer", "timer", "versioned"]
@@ -57,12 +58,7 @@ class Tables:
     def bind(self, runtime: Runtime) -> None:
         """Make the maps usable on a node."""
         for table in vars(self).values():
-            runtime.bindings[MapBinding, table] = MapBinding(
-                store=runtime.bindings[TransactionBinding].store,
-                prefix=f"{runtime.app.name}/map/{table.name}/",
-                entropy=runtime.ports.entropy,
-                operations=runtime.operations,
-            )
+            runtime.bindings[Catalog].bind(table)
 
 
 def versioned(version: int, key: str = "") -> str:

@@ -9,12 +9,13 @@ import msgspec
 
 from ...errors import InvalidArgument, NotFound
 from ...kernel import Runtime
+from ...kernel.membership import MembershipBlock
 from ...kernel.reading import read_all
 from ...ports.codec.encryption import MissingKey
 from ...ports.store import Check, Commit, Entry, Put
 from ...state.strong.catalog import Catalog
-from ...state.strong.index_records import read_backfill
-from ...state.strong.layout import INDEX, UNIQUE
+from ...state.strong.index_binding import read_backfill
+from ...state.strong.layout import INDEX, UNIQUE, backfills_prefix, derived_prefix
 from .maps import find_map
 from .registry import Cli, action, find, query
 
@@ -39,19 +40,20 @@ class IndexSummary(msgspec.Struct, frozen=True):
 
 
 def _declared(catalog: Catalog) -> set[str]:
-    others = (path for member in catalog.membership.members for path in member.indexes)
+    members = catalog.runtime.block(MembershipBlock).members
+    others = (path for member in members for path in member.indexes)
     return {*catalog.indexes, *(path.removesuffix(UNIQUE) for path in others)}
 
 
 async def _existing(catalog: Catalog) -> dict[str, Entry]:
-    entries = await read_all(catalog.store, catalog.prefix)
-    return {each.key.removeprefix(catalog.prefix): each for each in entries}
+    prefix = backfills_prefix(catalog.runtime.app.name)
+    return {each.key.removeprefix(prefix): each for each in await read_all(catalog.store, prefix)}
 
 
 async def _duplicates(catalog: Catalog, path: str) -> list[str]:
-    if (index := catalog.indexes.get(path)) is not None and index.unique:
+    if (index := catalog.indexes.get(path)) is not None and index.definition.unique:
         with suppress(MissingKey):
-            return await index.records(catalog).duplicates(_MAX_CHECKED)
+            return await index.duplicates(_MAX_CHECKED)
     return []
 
 
@@ -69,7 +71,8 @@ async def indexes(runtime: Runtime) -> list[IndexSummary]:
     declared, found = _declared(catalog), list[IndexSummary]()
     for path in sorted(declared | stored.keys()):
         name, _, id_ = path.partition("/")
-        pending = len((await catalog.store.scan(f"{catalog.derived(name)}{id_}/pending/")).entries)
+        markers = await catalog.store.scan(f"{derived_prefix(runtime.app.name, name)}{id_}/pending/")
+        pending = len(markers.entries)
         if path not in declared:
             found.append(IndexSummary(name, id_, "obsolete", pending))
         elif read_backfill(stored.get(path)).ready:
@@ -94,7 +97,7 @@ async def reindex(runtime: Runtime, name: str, index: str) -> None:
     """
     found = find("index", index.partition(".")[0], find_map(runtime, name).indexes)
     catalog = runtime.bindings[Catalog]
-    await catalog.store.commit(Commit((Put(catalog.prefix + found.path, b""),)))
+    await catalog.store.commit(Commit((Put(backfills_prefix(runtime.app.name) + found.path, b""),)))
     await found.wait_ready(_REINDEX_S)
 
 
@@ -119,14 +122,15 @@ async def drop_index(runtime: Runtime, path: Annotated[str, Cli(metavar="MAP/ID"
         raise InvalidArgument(
             f"the index {path} is still declared", hint="remove it from the program, and upgrade every node"
         )
-    key, prefix = catalog.prefix + path, f"{catalog.derived(name)}{index}/"
+    key = backfills_prefix(runtime.app.name) + path
+    prefix = f"{derived_prefix(runtime.app.name, name)}{index}/"
     if path not in await _existing(catalog):
         raise NotFound(
             f"there is no index {path}", hint="name it as MAP/ID; `coterie map indexes` shows both"
         )
     # Each commit also resets the backfill, in case a program that declares the index starts meanwhile.
     reset = await store.commit(Commit((Put(key, b""),)))
-    await catalog.layout.withdraw({name: INDEX + index}, Check(key, reset))
+    await store.withdraw({name: INDEX + index}, Check(key, reset))
     size = store.guarantees.max_commit_keys - 1
     after, more = "", True
     while more:

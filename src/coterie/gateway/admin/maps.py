@@ -11,6 +11,7 @@ from ...kernel import Runtime
 from ...ports.codec import codec_for, type_name
 from ...state.merged.maps import MergedMap
 from ...state.strong import StrongMap
+from ...state.strong.binding import binding_of
 from ...state.strong.counters import StrongCounter
 from .cluster import ask_all
 from .registry import Cli, Table, action, find, query
@@ -111,11 +112,12 @@ async def scan_map(
     """Return the entries whose keys start with `prefix` and come after the key `after`."""
     found, entries = find_map(runtime, name), list[MapEntry]()
     with for_tenant(tenant):
-        binding, _ = found.locate_prefix(prefix)
+        binding = binding_of(found)
+        start = binding.locate_prefix(prefix)
         last, more = after and binding.prefix + after, True
         while more and len(entries) <= limit:  # A page may be cut short, or hold entries of erased tenants.
-            page = await binding.store.scan(binding.prefix + prefix, after=last, limit=limit + 1)
-            for entry, value in found.readable(await found.all_unexpired(page.entries)):
+            page = await binding.store.scan(start, after=last, limit=limit + 1)
+            for entry, value in found.readable(await binding.all_unexpired(page.entries)):
                 text = shown(runtime, json_of(found.codec, value), encrypted=found.encrypt is not None)
                 entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
             if more := page.more:
@@ -204,4 +206,5 @@ async def delete_entry(
 async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:
     """If the entry is the state of an active actor, let it read the entry again."""
     if "actors" in runtime.app.features:
-        await ask_all(runtime, "actor_edited", object, body=find_map(runtime, name).locate(key)[1])
+        stored = binding_of(find_map(runtime, name)).locate(key)
+        await ask_all(runtime, "actor_edited", object, body=stored)

@@ -20,7 +20,7 @@ from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
 from ..crdt import Delta, Dot, Entries, Mergeable, delete, is_absent
-from ..strong.maps import Item, MapChange
+from ..strong import Item, MapChange
 from ..strong.transactions import in_transaction
 from .access import Access
 from .log import Mutator

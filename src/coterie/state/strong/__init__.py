@@ -3,14 +3,20 @@
 A `StrongMap` is linearizable: a read returns the newest acknowledged write, or raises `Unavailable` if that
 is not certain. Every entry has a version, so `put(expect=version)` is a compare-and-set. A transaction reads
 and writes several entries, and commits only if nothing that it has read has changed.
+
+The handles (`maps`, `indexes`, `caches`, `counters`, `transactions`) are declarations without state. They
+find the `MapBinding` of the running node, which the `Catalog` has put together from an `Expiry` and an
+`IndexBinding` for each index. All writes are collected in a `Draft`, and reach the Store through `Layout`.
 """
 
+from .binding import MapBinding
 from .block import StateBlock
 from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
-from .maps import Item, MapBinding, MapChange, StrongMap
+from .maps import MapChange, StrongMap
 from .scanning import Scanning, scans
 from .transactions import Transaction, Transactional, TransactionBinding
 from .two_phase import Database
+from .values import Item
 
 __all__ = [
     "Database",

@@ -12,11 +12,10 @@ from ...kernel import (
     Runtime,
 )
 from ...kernel.telemetry import Family, counters, gauge
-from ...ports import Durability, Store
+from ...ports import Durability
 from ...ports.usage import Usage, queues_of
 from .catalog import Catalog
-from .maps import MapBinding, StrongMap
-from .observed import ObservedStore
+from .maps import StrongMap
 from .scanning import Scanning
 from .transactions import TransactionBinding
 from .two_phase import Coordinator, Database
@@ -56,23 +55,15 @@ class StateBlock(Block):
         runtime = self.runtime
         self._coordinator = Coordinator(runtime, runtime.ports.databases)
         runtime.bindings[GlobalTransactions] = runtime.bindings[Coordinator] = self._coordinator
-        operations, entropy = runtime.operations, runtime.ports.entropy
-        prefix = f"{runtime.app.name}/map/"
-        self._catalog = runtime.bindings[Catalog] = Catalog(runtime, runtime.app.declared(StrongMap).values())
-        store: Store = self._catalog.layout
-        if operations.tracer or operations.observed("read") or operations.observed("commit"):
-            store = ObservedStore(store, prefix, operations)
-        for name, declared in runtime.app.declared(StrongMap).items():
-            runtime.bindings[MapBinding, declared] = MapBinding(
-                store=store,
-                prefix=f"{prefix}{name}/",
-                entropy=entropy,
-                operations=operations,
-                indexed=bool(declared.indexes),
-                expiring=self._catalog.expiries,
-            )
+        maps = runtime.app.declared(StrongMap).values()
+        self._catalog = runtime.bindings[Catalog] = Catalog(
+            runtime, {each: each.indexes.values() for each in maps}
+        )
         runtime.bindings[TransactionBinding] = TransactionBinding(
-            store=store, entropy=entropy, operations=operations, coordinator=self._coordinator
+            store=self._catalog.observed,
+            entropy=runtime.ports.entropy,
+            operations=runtime.operations,
+            coordinator=self._coordinator,
         )
 
     async def run(self) -> None:
@@ -85,12 +76,12 @@ class StateBlock(Block):
         return queues_of(*self.runtime.ports.databases.values())
 
     def collect(self) -> Iterable[Family]:
-        if self._catalog is not None and self._catalog.counts:
+        if self._catalog is not None and self._catalog.upkeep.counts:
             yield counters(
                 "coterie_map_events_total",
                 "Expired entries, cache hits and misses, and index lookups that had to scan the map.",
                 ("map", "event"),
-                self._catalog.counts,
+                self._catalog.upkeep.counts,
             )
         if self._coordinator is not None and self.runtime.app.declared(Database):
             yield gauge(
@@ -101,6 +92,6 @@ class StateBlock(Block):
 
     async def close(self) -> None:
         if self._catalog is not None:
-            await self._catalog.close()
+            await self._catalog.upkeep.close()
         if self._coordinator is not None:
             await self._coordinator.close()

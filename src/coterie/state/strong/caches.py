@@ -15,9 +15,9 @@ from ...kernel.reading import follow
 from ...ports.context import current
 from ...ports.ranges import Count, Range, check_fields
 from ...ports.store import Batch, Entry, version_of
+from .binding import MapBinding, binding_of
 from .catalog import Catalog
-from .deadlines import deadline_of
-from .maps import MapBinding, StrongMap
+from .values import MapValues
 
 __all__ = ["MapCache"]
 
@@ -34,7 +34,7 @@ class MapCache(Generic[V]):
     Not promised: that a process sees its own write at once, or that two keys are from the same moment.
     """
 
-    mapping: StrongMap[V]
+    mapping: MapValues[V]
     max_staleness_s: Annotated[float, Range(above=0)]
     max_entries: Count
     max_bytes: Count
@@ -54,9 +54,22 @@ class MapCache(Generic[V]):
 
         Raises `Unavailable` if the cache has nothing that recent and the Store does not answer.
         """
-        _, stored = self.mapping.locate(key)
-        entry = await current().bindings[Catalog].part(_Contents, self).get(stored)
+        binding = binding_of(self.mapping)
+        stored = binding.locate(key)
+        entry = await self._contents(binding).get(stored)
         return default if entry is None else self.mapping.decode(entry)  # A copy that the caller may change.
+
+    def _contents(self, binding: MapBinding[V]) -> _Contents:
+        """Return what this process has cached. The first use makes it, and starts the watch."""
+        bindings = current().bindings
+        if (contents := bindings.get((_Contents, self))) is None:
+            catalog = bindings[Catalog]
+            contents = bindings[_Contents, self] = _Contents(catalog, binding, self)
+            if self.watch:
+                if (watch := bindings.get((_Watch, self.mapping))) is None:
+                    watch = bindings[_Watch, self.mapping] = _Watch(catalog, binding)
+                watch.caches.append(contents)
+        return contents
 
 
 @dataclass(slots=True, eq=False)
@@ -70,15 +83,15 @@ class _Slot:
 class _Contents:
     """What one process has cached. The least recently used entry is the first."""
 
-    def __init__(self, catalog: Catalog, cache: MapCache[Any]) -> None:
-        self._catalog = catalog
+    def __init__(self, catalog: Catalog, binding: MapBinding[Any], cache: MapCache[Any]) -> None:
+        self._upkeep = catalog.upkeep
+        self._store = catalog.store
+        self._binding = binding
         self._cache = cache
         self._time = catalog.runtime.ports.clock.boottime
         self._slots: OrderedDict[str, _Slot] = OrderedDict()
         self._bytes = 0
         self._hit, self._miss = (cache.mapping.name, "cache_hit"), (cache.mapping.name, "cache_miss")
-        if cache.watch:
-            catalog.part(_Watch, cache.mapping).caches.append(self)
 
     async def get(self, stored: str) -> Entry | None:
         slot, now = self._slots.get(stored), self._time()
@@ -88,15 +101,15 @@ class _Contents:
             self._shrink()
         elif slot.loaded:
             self._slots.move_to_end(stored)
-            self._catalog.counts[self._hit] += 1
+            self._upkeep.counts[self._hit] += 1
             return slot.entry
-        self._catalog.counts[self._miss] += 1
-        return await self._catalog.shared(slot, partial(self._load, stored, slot))
+        self._upkeep.counts[self._miss] += 1
+        return await self._upkeep.shared(slot, partial(self._load, stored, slot))
 
     async def _load(self, stored: str, slot: _Slot) -> Entry | None:
-        entry = await self._cache.mapping.unexpired(await self._catalog.store.get(stored))
-        if deadline_of(entry):
-            expires_at = self._time() + await self._catalog.expiry(self._cache.mapping).remaining_s(entry)
+        entry = await self._binding.unexpired(await self._store.get(stored))
+        if self._binding.expiry is not None:
+            expires_at = self._time() + await self._binding.expiry.remaining_s(entry)
             slot.valid_until = min(slot.valid_until, expires_at)
         if self._slots.get(stored) is slot:
             slot.loaded, slot.entry, slot.size = True, entry, len(stored) + (len(entry.value) if entry else 0)
@@ -123,12 +136,10 @@ class _Contents:
 class _Watch:
     """The watch that all caches of a map share."""
 
-    def __init__(self, catalog: Catalog, mapping: StrongMap[Any]) -> None:
+    def __init__(self, catalog: Catalog, binding: MapBinding[Any]) -> None:
         self.caches: list[_Contents] = []
-        following = partial(
-            follow, catalog.store, catalog.runtime.bindings[MapBinding, mapping].prefix, self._apply
-        )
-        catalog.spawn(f"refreshing the cache of the map {mapping.name!r}", following)
+        following = partial(follow, catalog.store, binding.root, self._apply)
+        catalog.upkeep.spawn(f"refreshing the cache of the map {binding.values.name!r}", following)
 
     def _apply(self, batch: Batch) -> None:
         for cache in self.caches:

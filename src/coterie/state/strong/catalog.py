@@ -1,138 +1,94 @@
-"""`Catalog`: what the strong maps of a process share, and the tasks that maintain them."""
+"""`Catalog`: puts together the strong maps of one process, with their indexes and their expiry."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterable
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
-from ...errors import Outcome, Unavailable
+from ...errors import NotRunning, Unavailable
 from ...kernel import Runtime
-from ...kernel.membership import MembershipBlock
-from ...ports.background import Background, cancel_and_wait
-from ...ports.context import CURRENT, Call
 from ...ports.store import Commit, Store
-from .fencing import unapplied
-from .layout import UNIQUE, Layout, Tags
-
-if TYPE_CHECKING:
-    from .expiry import Expiry
-    from .foreign_indexes import ForeignIndexes
-    from .indexes import Index
-    from .maps import StrongMap
+from .binding import MapBinding
+from .expiry import ClusterClock, Expiry
+from .foreign_indexes import CLAIM_TERMS, ForeignIndexes
+from .index_binding import IndexBinding
+from .index_records import IndexDefinition, IndexRecords
+from .layout import UNIQUE, Layout, entries_prefix, maps_prefix
+from .observed import ObservedStore
+from .upkeep import Upkeep
+from .values import MapValues
 
 __all__ = ["Catalog"]
 
-T = TypeVar("T")
+V = TypeVar("V")
 
 _PROBE_S = 300.0
 
 
 class Catalog:
-    """What the strong maps of one process share. It is in the `bindings`, by this type."""
+    """The strong maps of one process. `maps` has those that the app declares, each with its indexes."""
 
-    def __init__(self, runtime: Runtime, maps: Iterable[StrongMap[Any]]) -> None:
-        self.runtime: Runtime = runtime
-        self.layout: Layout = Layout(
-            runtime.app.name, runtime.ports.store, runtime.ports.clock, runtime.ports.entropy
+    def __init__(
+        self, runtime: Runtime, maps: Mapping[MapValues[Any], Collection[IndexDefinition[Any]]]
+    ) -> None:
+        app, ports, operations = runtime.app.name, runtime.ports, runtime.operations
+        self.runtime = runtime
+        self.upkeep: Upkeep = Upkeep(runtime)
+        self.store: Layout = Layout(
+            app, ports.store, ports.clock, ports.entropy, ForeignIndexes(runtime, maps)
         )
-        self.store: Store = self.layout
-        self.prefix: str = f"{runtime.app.name}/index/"
-        """The state of each index is stored below this, under `map/id`."""
-        self.maps: dict[str, StrongMap[Any]] = {each.name: each for each in maps}
-        self.indexes: dict[str, Index[Any, Any]] = {
-            index.path: index for each in self.maps.values() for index in each.indexes.values()
-        }
-        self.expiries: dict[StrongMap[Any], Expiry] = {}
-        self.counts: Counter[tuple[str, ...]] = Counter()
-        """For metrics, by map and event."""
-        self._closed = False
-        self._parts: dict[Hashable, Any] = {}
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._shared: dict[Hashable, asyncio.Task[Any]] = {}
-        self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
-        self.membership: MembershipBlock = runtime.block(MembershipBlock)
-        self.layout.amend = self._amend
-        self.layout.repair = lambda commit: self._foreign.repair(commit)  # noqa: PLW0108 - loads it lazily
-        unique = [path + UNIQUE for path, index in self.indexes.items() if index.unique]
+        self.observed: Store = self.store
+        """The same Store, for what the program itself reads and writes: observers and traces see that."""
+        if operations.tracer or operations.observed("read") or operations.observed("commit"):
+            self.observed = ObservedStore(self.store, maps_prefix(app), operations)
+        self.indexes: dict[str, IndexBinding] = {}
+        """By their paths."""
+        self._clock = ClusterClock(self.upkeep)
+        self._expiries = [self.bind(mapping, indexes) for mapping, indexes in maps.items()]
+        unique = [path + UNIQUE for path, index in self.indexes.items() if index.definition.unique]
         runtime.indexes = (*self.indexes, *unique)
         if unique:
-            runtime.control.serve("claim_terms", tuple[str, Commit], self._answer)
+            runtime.control.serve(CLAIM_TERMS, tuple[str, Commit], self._claim_terms)
 
-    @cached_property
-    def _foreign(self) -> ForeignIndexes:
-        from .foreign_indexes import ForeignIndexes
+    def bind(self, mapping: MapValues[V], definitions: Collection[IndexDefinition[V]] = ()) -> Expiry:
+        """Make the handle of a map work in this process, and return what expires its entries."""
+        runtime, store, upkeep = self.runtime, self.store, self.upkeep
+        records = [IndexRecords(runtime, store, each, of=len(definitions)) for each in definitions]
+        expiry = Expiry(upkeep, store, self._clock, mapping.name, records)
+        indexes = [IndexBinding(upkeep, store, self.observed, each, expiry) for each in records]
+        self.indexes |= {each.definition.path: each for each in indexes}
+        root = entries_prefix(runtime.app.name, mapping.name)
+        runtime.bindings[MapBinding, mapping] = MapBinding(
+            mapping, self.observed, root, runtime.ports.entropy, runtime.operations, expiry, indexes
+        )
+        return expiry
 
-        return ForeignIndexes(self)
+    def index(self, definition: IndexDefinition[Any]) -> IndexBinding:
+        """Return an index as this process has it."""
+        if definition.path not in self.indexes:
+            raise NotRunning(
+                f"{definition!r} was declared too late", hint="declare it before the node starts"
+            )
+        return self.indexes[definition.path]
 
-    def _amend(self, commit: Commit, tags: Tags) -> Awaitable[Commit]:
-        return self._foreign.amend(commit, tags)
-
-    async def _answer(self, question: tuple[str, Commit]) -> Commit | str:
-        return await self.shared(object(), partial(self._foreign.answer, *question))
-
-    def derived(self, name: str) -> str:
-        """Return the prefix of the timers and index records of a map."""
-        return f"{self.runtime.app.name}/derived/{name}/"
-
-    def part(self, kind: Callable[..., T], *of: Hashable) -> T:
-        """Return this process's `kind(catalog, *of)`, which the first call creates."""
-        found: T | None = self._parts.get((kind, of))
-        if found is None:
-            found = self._parts[kind, of] = kind(self, *of)
-        return found
-
-    def expiry(self, mapping: StrongMap[Any]) -> Expiry:
-        """Return what deletes the expired entries of a map."""
-        if mapping not in self.expiries:
-            from .expiry import Expiry
-
-            self.expiries[mapping] = Expiry(self, mapping)
-        return self.expiries[mapping]
+    async def _claim_terms(self, question: tuple[str, Commit]) -> Commit | str:
+        path, writes = question
+        return await self.upkeep.shared(object(), partial(self.indexes[path].amendment, writes))
 
     def run(self) -> None:
         """Start what a node does by itself."""
         for index in self.indexes.values():
-            index.records(self).start_backfill()
-        if self.maps:
-            self.spawn("looking for entries that expire", self._probe)
+            index.start_backfill()
+        if self._expiries:
+            self.upkeep.spawn("looking for entries that expire", self._probe)
 
     async def _probe(self) -> None:
         """Find expiring entries that no living process has written, read or watched."""
         while True:
             await asyncio.sleep(_PROBE_S)
-            for name, mapping in self.maps.items():
+            for expiry in self._expiries:
                 with suppress(Unavailable):
-                    if (await self.store.scan(f"{self.derived(name)}expiry/", limit=1)).entries:
-                        self.expiry(mapping).start_sweeping()
-
-    def spawn(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
-        """Run `work` in the background, unless a task of this name is running."""
-        if not self._closed and (name not in self._tasks or self._tasks[name].done()):
-            self._tasks[name] = self._background.run(name, partial(self._as_app, work))
-
-    async def shared(self, key: Hashable, work: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of `work`. Concurrent calls with the same key share one run of it."""
-        task: asyncio.Task[T] | None = self._shared.get(key)
-        if task is None:
-            task = self._shared[key] = asyncio.create_task(self._as_app(work))
-            task.add_done_callback(lambda done: self._shared.pop(key).cancelled() or done.exception())
-        await asyncio.wait((task,))
-        if task.cancelled():
-            raise Unavailable("the node is stopping", outcome=Outcome.NOT_APPLIED)
-        return task.result()
-
-    async def _as_app(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run `work` without the deadline, the principal and the execution of the call that caused it."""
-        CURRENT.set(Call(self.runtime.name, self.runtime.bindings))
-        return await unapplied(work())
-
-    async def close(self) -> None:
-        """Stop all tasks."""
-        self._closed = True
-        await self.layout.close()
-        await self._background.stop()
-        await cancel_and_wait(tuple(self._shared.values()))
+                    await expiry.probe()

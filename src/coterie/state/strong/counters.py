@@ -17,11 +17,11 @@ from ...kernel import Attempts, current_step
 from ...kernel.reading import pages
 from ...ports.context import current
 from ...ports.store import Check, Commit, Entry, Put, Store
+from .binding import MapBinding, binding_of
 from .catalog import Catalog
+from .draft import Draft
 from .fencing import Fencing
-from .maps import MapBinding, StrongMap
-from .transactions import Transaction
-from .writes import transact
+from .values import MapValues
 
 __all__ = ["StrongCounter"]
 
@@ -43,9 +43,10 @@ class StrongCounter:
     An addition does not return the new value and cannot enforce a bound. Use a map for that.
     """
 
-    def __init__(self, deltas: StrongMap[str]) -> None:
+    def __init__(self, deltas: MapValues[str]) -> None:
         self.name: str = deltas.name
-        self._deltas = deltas  # As text, because a sum can exceed MessagePack's 64 bits.
+        self.deltas: MapValues[str] = deltas
+        """The map that holds them. As text, because a sum can exceed MessagePack's 64 bits."""
 
     def __repr__(self) -> str:
         return f"StrongCounter({self.name!r})"
@@ -56,16 +57,16 @@ class StrongCounter:
         Raises `Unavailable`, whose outcome says whether it may have been added, or `Fenced` as `put` does.
         """
 
-        async def body(txn: Transaction) -> None:
-            txn.add(self, key, amount)
+        async def change(draft: Draft) -> None:
+            self.draft_add(draft, key, amount)
 
-        await transact(self._deltas, await current_step(f"add {self.name}/{key}"), fence, body)
+        await binding_of(self.deltas).transact(await current_step(f"add {self.name}/{key}"), fence, change)
 
     async def get(self, key: str) -> int:
         """Return the sum of all additions, including every one that was acknowledged before this call."""
         return await self._total(*self._locate(key, "read"))
 
-    async def _total(self, binding: MapBinding, prefix: str) -> int:
+    async def _total(self, binding: MapBinding[str], prefix: str) -> int:
         deltas = await self._snapshot(binding, prefix, _PAGE)
         if len(deltas) > _COMPACT_EVERY:
             await self._compact_once(binding.store, prefix)
@@ -73,50 +74,51 @@ class StrongCounter:
 
     async def scan(self, prefix: str = "") -> AsyncGenerator[tuple[str, int], None]:
         """Iterate over the keys that start with `prefix` and their sums. Like `get` for each key."""
-        (binding, _), last = self._deltas.locate_prefix(prefix), ""
-        async for page in pages(binding.store, binding.prefix + _escaped(prefix)):
+        binding, last = binding_of(self.deltas), ""
+        scope = binding.locate_prefix(prefix).removesuffix(prefix)
+        async for page in pages(binding.store, scope + _escaped(prefix)):
             for delta in page:
-                head, slash, tail = delta.key[len(binding.prefix) :].rpartition("/#/")[0].partition("/")
+                head, slash, tail = delta.key[len(scope) :].rpartition("/#/")[0].partition("/")
                 key = head + slash + tail.replace("%23", "#").replace("%25", "%")
                 if key and key != last and key.startswith(prefix):
-                    yield (last := key), await self._total(binding, f"{binding.prefix}{_escaped(key)}/#/")
+                    yield (last := key), await self._total(binding, f"{scope}{_escaped(key)}/#/")
 
     async def delete(self, key: str, *, fence: Fencing | None = None) -> None:
         """Reset a counter to 0 and free its space. Concurrent additions may count as later ones."""
         binding, prefix = self._locate(key, "write")
 
-        async def body(txn: Transaction) -> None:
-            txn._reads.update((each.key, each) for each in await self._snapshot(binding, prefix, _BATCH))
-            txn._deletes.update(txn._reads)
+        async def change(draft: Draft) -> None:
+            draft.reads.update((each.key, each) for each in await self._snapshot(binding, prefix, _BATCH))
+            draft.deletes.update(draft.reads)
 
-        await transact(self._deltas, await current_step(f"delete {self.name}/{key}"), fence, body)
+        await binding.transact(await current_step(f"delete {self.name}/{key}"), fence, change)
 
-    def _locate(self, key: str, action: Literal["read", "write"]) -> tuple[MapBinding, str]:
-        binding, _ = self._deltas.locate(key, action)
-        return binding, f"{binding.prefix}{_escaped(key)}/#/"
+    def _locate(self, key: str, action: Literal["read", "write"]) -> tuple[MapBinding[str], str]:
+        binding = binding_of(self.deltas)
+        scope = binding.locate(key, action).removesuffix(key)
+        return binding, f"{scope}{_escaped(key)}/#/"
 
-    def _stage(self, txn: Transaction, key: str, amount: int) -> None:
+    def draft_add(self, draft: Draft, key: str, amount: int) -> None:
+        """Add to a counter in `draft`, which gets one delta for each key."""
         if type(amount) is not int or amount.bit_length() > 128:
             raise InvalidArgument(
                 f"{self!r} adds whole numbers of up to 128 bits, and cannot add this {type(amount).__name__}",
                 hint="count in a smaller unit, such as cents",
             )
         binding, prefix = self._locate(key, "write")
-        txn._check(self._deltas, binding, prefix)
-        if prefix in txn._added:
-            stored = txn._added[prefix]
-            amount += self._sum([Entry(stored, txn._puts[stored], 0)])
+        if stored := next((each for each in draft.puts if each.startswith(prefix)), None):
+            amount += self._sum([Entry(stored, draft.puts[stored], 0)])
         else:
-            stored = txn._added[prefix] = prefix + binding.entropy.identifier()
+            stored = prefix + binding.entropy.identifier()
             if not binding.entropy.randbelow(_COMPACT_EVERY):
                 # Writers wait for it, so they cannot add deltas faster than they compact them.
-                txn._chores += (partial(self._compact_once, binding.store, prefix),)
-        txn._puts[stored] = self._deltas.encode(str(amount), None, stored)
+                draft.defer(prefix, lambda _: self._compact_once(binding.store, prefix))
+        binding.draft_put(draft, stored, str(amount))
 
     def _sum(self, deltas: Sequence[Entry]) -> int:
-        return sum(int(self._deltas.decode(each)) for each in deltas)
+        return sum(int(self.deltas.decode(each)) for each in deltas)
 
-    async def _snapshot(self, binding: MapBinding, prefix: str, limit: int) -> Sequence[Entry]:
+    async def _snapshot(self, binding: MapBinding[str], prefix: str, limit: int) -> Sequence[Entry]:
         """Return all deltas of one moment, after compacting them to at most `limit`."""
         async for _ in Attempts(binding.entropy):
             page = await binding.store.scan(prefix, limit=limit)
@@ -126,12 +128,12 @@ class StrongCounter:
         raise Overloaded(f"{self!r} changes too fast to be read", hint="add larger amounts less often")
 
     async def _compact_once(self, store: Store, prefix: str) -> None:
-        await current().bindings[Catalog].shared(prefix, partial(self._compact, store, prefix))
+        await current().bindings[Catalog].upkeep.shared(prefix, partial(self._compact, store, prefix))
 
     async def _compact(self, store: Store, prefix: str) -> None:
         async def merge(batch: Sequence[Entry]) -> None:
             first, *others = (each.key for each in batch)
-            total = self._deltas.sealed(first, self._deltas.codec.encode(str(self._sum(batch))))
+            total = self.deltas.sealed(first, self.deltas.codec.encode(str(self._sum(batch))))
             checks = tuple(Check(each.key, each.version) for each in batch)
             with suppress(Conflict):  # Another process has compacted some of them.
                 await store.commit(Commit((Put(first, total),), tuple(others), checks))

@@ -5,12 +5,10 @@ from __future__ import annotations
 from ...errors import InvalidArgument
 from ...ports.store import Entry
 
-__all__ = ["MARKER", "check_ttl", "deadline_of", "with_deadline", "without_deadline"]
+__all__ = ["check_ttl", "deadline_of", "with_deadline", "without_deadline"]
 
 EXPIRING = b"\xc1t"
 """No value in MessagePack begins like this."""
-MARKER: int = EXPIRING[0]
-"""Hot paths compare only the first byte. Encrypted values begin with it too."""
 _HEADER = len(EXPIRING) + 8
 _MAX_TTL_S = 100 * 365 * 86_400
 

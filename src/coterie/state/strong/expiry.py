@@ -18,22 +18,19 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from statistics import median_high, median_low
-from typing import TYPE_CHECKING, Any
 
 from ...errors import Conflict, CoterieError, Outcome, Unavailable
 from ...kernel import Attempts, ask
-from ...kernel.membership import Member
-from ...ports.store import Commit, Entry, Put
-from .batches import concurrently, in_batches, maintain, read_many
+from ...kernel.membership import Member, MembershipBlock
+from ...ports.store import Entry, Put, Store
+from .batches import concurrently, in_batches, read_many
 from .deadlines import deadline_of, with_deadline
+from .draft import Draft
 from .fencing import unapplied
-from .maps import MapBinding
+from .index_records import IndexRecords
+from .layout import derived_prefix, entries_prefix
 from .terms import pointer, target
-from .transactions import Transaction, Write
-
-if TYPE_CHECKING:
-    from .catalog import Catalog
-    from .maps import StrongMap
+from .upkeep import Upkeep
 
 __all__ = ["ClusterClock", "Expiry"]
 
@@ -58,16 +55,17 @@ class ClusterClock:
     earlier one, so entries expire late rather than early.
     """
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, upkeep: Upkeep) -> None:
         self.agreed: bool = False
         """Whether a majority has ever answered. Until then, the local clock counts as well."""
-        self._catalog = catalog
-        self._clock = catalog.runtime.ports.clock
+        self._upkeep = upkeep
+        self._membership = upkeep.runtime.block(MembershipBlock)
+        self._clock = upkeep.runtime.ports.clock
         self._offsets = (0.0, 0.0)
         self._votes = 0
         """The most nodes that have agreed on the time, counted up to three."""
         self._valid_until = -math.inf
-        catalog.membership.followers.append(self._on_member)
+        self._membership.followers.append(self._on_member)
 
     def _on_member(self, _event: object) -> None:
         self._valid_until = -math.inf
@@ -75,12 +73,12 @@ class ClusterClock:
     async def now(self) -> tuple[float, float]:
         """Return the earlier and the later median, in seconds since 1970."""
         if self._clock.boottime() >= self._valid_until:
-            await self._catalog.shared(self, self._synchronize)
+            await self._upkeep.shared(self, self._synchronize)
         elapsed = self._clock.boottime()
         return elapsed + self._offsets[0], elapsed + self._offsets[1]
 
     async def _synchronize(self) -> None:
-        nodes = (member for member in self._catalog.membership.members if member.address)
+        nodes = (member for member in self._membership.members if member.address)
         voters = sorted(nodes, key=lambda member: member.name)[:_VOTERS]
         offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
         majority = 2 * len(offsets) > len(voters) or not voters
@@ -95,7 +93,7 @@ class ClusterClock:
         self._valid_until = self._clock.boottime() + (_RESYNC_S if majority else _RETRY_S)
 
     async def _offset(self, member: Member) -> float | None:
-        runtime, began = self._catalog.runtime, self._clock.boottime()
+        runtime, began = self._upkeep.runtime, self._clock.boottime()
         if member.id == runtime.id:
             return self._clock.time() - began
         with suppress(CoterieError):
@@ -109,23 +107,29 @@ class ClusterClock:
 class Expiry:
     """Deletes the expired entries of one map."""
 
-    def __init__(self, catalog: Catalog, mapping: StrongMap[Any]) -> None:
-        self._catalog = catalog
-        self._mapping = mapping
-        self._store = catalog.store
-        self._entries: str = catalog.runtime.bindings[MapBinding, mapping].prefix
-        self._timers = f"{catalog.derived(mapping.name)}expiry/"
-        self._clock = catalog.part(ClusterClock)
+    def __init__(
+        self, upkeep: Upkeep, store: Store, clock: ClusterClock, name: str, indexes: Sequence[IndexRecords]
+    ) -> None:
+        self.in_use: bool = False
+        """Whether this process has come across a time to live in the map."""
+        self._upkeep = upkeep
+        self._store = store
+        self._clock = clock
+        self._name = name
+        self._indexes = indexes
+        self._entries = entries_prefix(upkeep.runtime.app.name, name)
+        self._timers = f"{derived_prefix(upkeep.runtime.app.name, name)}expiry/"
         self._polls_left = 0
 
-    async def with_timer(self, stored: str, value: bytes, ttl_s: float) -> tuple[Put, Put]:
-        """Return the writes of an entry that expires in `ttl_s` seconds, and of its timer."""
+    async def add_timer(self, stored: str, ttl_s: float, draft: Draft) -> None:
+        """Let an entry that `draft` puts expire in `ttl_s` seconds."""
         self.start_sweeping()
         deadline = max(1, math.ceil(((await self._clock.now())[1] + ttl_s) * 1000))
         width = 1 << int(ttl_s * 250).bit_length()  # Between a quarter and half of the time to live.
         phase = zlib.crc32(stored.encode(errors="replace")) % _PHASES * width // _PHASES
         start = max(0, deadline - (deadline + phase) % width)
-        return Put(stored, with_deadline(value, deadline)), self._timer(stored, start, width)
+        timer = self._timer(stored, start, width)
+        draft.puts |= {stored: with_deadline(draft.puts[stored], deadline), timer.key: timer.value}
 
     async def _now_ms(self) -> float:
         return (await self._clock.now())[0] * 1000
@@ -140,13 +144,14 @@ class Expiry:
 
     async def remaining_s(self, entry: Entry | None) -> float:
         """Return how long an entry has left to live. It has expired if that is 0 or less."""
-        deadline = deadline_of(entry)
-        return (deadline - await self._now_ms()) / 1000 if deadline else math.inf
+        if not (deadline := deadline_of(entry)):
+            return math.inf
+        self.start_sweeping()
+        return (deadline - await self._now_ms()) / 1000
 
     async def unexpired(self, entry: Entry | None) -> Entry | None:
         """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
-        self.start_sweeping()
-        async for _ in Attempts(self._catalog.runtime.ports.entropy):
+        async for _ in Attempts(self._upkeep.runtime.ports.entropy):
             if entry is None or await self.remaining_s(entry) > 0:
                 return entry
             if not self._clock.agreed:
@@ -161,10 +166,12 @@ class Expiry:
                 entry = await unapplied(self._store.get(entry.key))
             else:
                 return None
-        raise Conflict(f"an entry of {self._mapping!r} keeps expiring", hint="use a longer ttl_s")
+        raise Conflict(f"an entry of the map {self._name!r} keeps expiring", hint="use a longer ttl_s")
 
     async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
         """Apply `unexpired` to many entries, and return those that remain."""
+        if not any(map(deadline_of, entries)):
+            return list(entries)
         self.start_sweeping()
         now = await self._now_ms()
         due = [each for each in entries if 0 < deadline_of(each) <= now]
@@ -175,23 +182,28 @@ class Expiry:
         self, entries: Sequence[Entry], timers: Sequence[Entry] = (), exact: Sequence[Put] = ()
     ) -> None:
         """Delete entries with their index records, and replace `timers` by `exact`, if none has changed."""
-        txn = Transaction(self._store)
-        txn._reads.update((each.key, each) for each in (*entries, *timers))
-        txn._deletes.update(txn._reads)
-        txn._maintained.update((entry.key, Write(self._mapping)) for entry in entries)
-        await maintain(txn)
-        puts = tuple(dict.fromkeys(exact))
-        await self._store.commit(Commit(puts, tuple(sorted(txn._deletes)), txn._checks()))
-        self._catalog.counts[self._mapping.name, "expired"] += len(entries)
+        draft = Draft(self._store)
+        draft.reads.update((each.key, each) for each in (*entries, *timers))
+        draft.deletes.update(draft.reads)
+        draft.puts.update((put.key, put.value) for put in exact)
+        for index in self._indexes:
+            await index.draft(draft, {entry.key: set() for entry in entries})
+        await self._store.commit(draft.as_commit())
+        self._upkeep.counts[self._name, "expired"] += len(entries)
 
     def start_sweeping(self) -> None:
         """Sweep until the map has had no timers for a minute."""
         if not self._polls_left:
-            self._catalog.spawn(f"expiring entries of the map {self._mapping.name!r}", self._sweep)
-        self._polls_left = _IDLE_POLLS
+            self._upkeep.spawn(f"expiring entries of the map {self._name!r}", self._sweep)
+        self._polls_left, self.in_use = _IDLE_POLLS, True
+
+    async def probe(self) -> None:
+        """Start sweeping if the map has timers."""
+        if (await self._store.scan(self._timers, limit=1)).entries:
+            self.start_sweeping()
 
     async def _sweep(self) -> None:
-        ports = self._catalog.runtime.ports
+        ports = self._upkeep.runtime.ports
         pause_s = _POLL_S
         while self._polls_left:
             await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Iterable
 from typing import Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -59,17 +59,10 @@ def all_of(leases: Iterable[Fencing | None]) -> Fencing | None:
     return _Several(checks, fences) if checks or fences else None
 
 
-async def commit_step(
-    store: Store,
-    commit: Commit,
-    fence: Fencing | None,
-    name: str,
-    cleared: Callable[[], Awaitable[bool]] | None = None,
-) -> int:
+async def commit_step(store: Store, commit: Commit, fence: Fencing | None, name: str) -> int:
     """Commit under `fence`, and within an execution only once; return the revision.
 
-    `name` says in the journal of the execution what the commit does. After a `Conflict`, `cleared` may
-    remove its cause. If it returns true, the commit is tried once more, as the same step.
+    `name` says in the journal of the execution what the commit does.
     """
     step = await current_step(name)
     if step is not None:
@@ -77,11 +70,6 @@ async def commit_step(
             current().acted = True
             return step.version
         commit, fence = await step.add_to(commit), all_of((fence, step.owner))
-    try:
-        return await commit_fenced(store, commit, fence)
-    except Conflict as error:
-        if cleared is None or error.code != Conflict.code or not await cleared():
-            raise
     return await commit_fenced(store, commit, fence)
 
 

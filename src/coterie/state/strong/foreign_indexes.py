@@ -9,28 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from ...errors import AlreadyExists, CoterieError, InvalidArgument, Outcome, Unavailable
-from ...kernel import ask
-from ...kernel.membership import Member
+from ...errors import AlreadyExists, CoterieError, Outcome, Unavailable
+from ...kernel import Runtime, ask
+from ...kernel.membership import Member, MembershipBlock
 from ...kernel.reading import read_all
 from ...ports.codec import record_decoder
 from ...ports.store import Commit, Put
-from .batches import read_checked
 from .fencing import unapplied
 from .index_records import IndexKeys
 from .layout import INDEX, UNIQUE, Tags
-from .maps import MapBinding
-from .transactions import Transaction
+from .values import MapValues
 
-if TYPE_CHECKING:
-    from .catalog import Catalog
+__all__ = ["CLAIM_TERMS", "ForeignIndexes"]
 
-__all__ = ["ForeignIndexes"]
-
+CLAIM_TERMS = "claim_terms"
+"""The question to a node that declares a unique index. `IndexBinding.amendment` answers it."""
 _MAX_ASKED = 3
 _ASK_S = 2.0
 _ANSWER: Any = Commit | str
@@ -39,80 +36,80 @@ _decode_member = record_decoder(Member, "a member")
 
 class _Foreign(NamedTuple):
     path: str
-    entries: str
-    """The prefix of its map."""
     keys: IndexKeys
     enforcers: list[str]
     """The addresses of the nodes that declare it as unique."""
 
 
 class ForeignIndexes:
-    """The indexes in the layout that this process does not declare, or not as unique."""
+    """The indexes in the layout that this process does not declare, or not as unique. An `Amender`."""
 
-    def __init__(self, catalog: Catalog) -> None:
-        self._catalog = catalog
+    def __init__(self, runtime: Runtime, maps: Iterable[MapValues[Any]]) -> None:
+        self._runtime = runtime
+        self._maps = {each.name: each for each in maps}
+        self._membership = runtime.block(MembershipBlock)
         self._tags: Tags | None = None
         self._indexes: list[_Foreign] = []
-        catalog.membership.followers.append(self._forget)
+        self._membership.followers.append(self._forget)
 
     def _forget(self, _event: object = None) -> None:
         self._tags = None
 
     async def _load(self, tags: Tags) -> list[_Foreign]:
-        catalog, runtime = self._catalog, self._catalog.runtime
+        runtime = self._runtime
         paths = [
             f"{name}/{tag.removeprefix(INDEX)}"
-            for name in catalog.maps
+            for name in self._maps
             for tag in tags.get(name, ())
             if tag.startswith(INDEX)
         ]
-        members = seen = catalog.membership.members
+        members = seen = self._membership.members
         if not set(paths).issubset(runtime.indexes):  # After a pause, the local view may be out of date.
-            entries = await unapplied(read_all(catalog.store, f"{runtime.app.name}/member/"))
+            entries = await unapplied(read_all(runtime.ports.store, f"{runtime.app.name}/member/"))
             members = [_decode_member(each.value) for each in entries]
         found = list[_Foreign]()
         for path in paths:
             enforcers = [m.address for m in members if m.address and path + UNIQUE in m.indexes]
             if (path + UNIQUE if enforcers else path) not in runtime.indexes:
                 name, _, id_ = path.partition("/")
-                keys = IndexKeys(catalog, catalog.maps[name], id_)
-                found.append(
-                    _Foreign(path, runtime.bindings[MapBinding, catalog.maps[name]].prefix, keys, enforcers)
-                )
-        if seen == catalog.membership.members:
+                keys = IndexKeys(runtime.app.name, self._maps[name], id_)
+                found.append(_Foreign(path, keys, enforcers))
+        if seen == self._membership.members:
             self._tags, self._indexes = tags, found
         return found
 
-    async def amend(self, commit: Commit, tags: Tags) -> Commit:
+    async def amend(self, commit: Commit, tags: Tags, max_keys: int) -> Commit:
         """Return `commit` with what the indexes need. Raises `AlreadyExists` if one of them refuses it."""
         indexes = self._indexes if tags is self._tags else await self._load(tags)
         if not indexes:
             return commit
         original = commit
         for index in indexes:
-            if index.enforcers and any(put.key.startswith(index.entries) for put in commit.puts):
+            if index.enforcers and any(put.key.startswith(index.keys.entries) for put in commit.puts):
                 commit = _joined(commit, await self._ask(index, original))
         marked = [index for index in indexes if not index.enforcers]
         markers = _markers(marked, commit, combined=False)
         size = sum(map(len, (commit.puts, commit.deletes, commit.checks, commit.fences, commit.ranges)))
-        if size + len(markers) > self._catalog.store.guarantees.max_commit_keys:
+        if size + len(markers) > max_keys:
             markers = _markers(marked, commit, combined=True)
         return replace(commit, puts=commit.puts + markers)
 
-    async def repair(self, commit: Commit) -> None:
-        """Mark the entries of a commit that was delayed while an index was added."""
-        if markers := _markers(await self._load(self._catalog.layout.tags), commit, combined=True):
-            await self._catalog.store.commit(Commit(markers))
+    async def repairs(self, commit: Commit, tags: Tags) -> tuple[Put, ...]:
+        """Return the markers for the entries of a commit that was delayed while an index was added."""
+        return _markers(await self._load(tags), commit, combined=True)
 
     async def _ask(self, index: _Foreign, commit: Commit) -> Commit:
-        runtime, answer = self._catalog.runtime, None
-        puts = tuple(put for put in commit.puts if put.key.startswith(index.entries))
-        body = index.path, Commit(puts, tuple(key for key in commit.deletes if key.startswith(index.entries)))
+        runtime, answer = self._runtime, None
+        puts = tuple(put for put in commit.puts if put.key.startswith(index.keys.entries))
+        body = (
+            index.path,
+            Commit(puts, tuple(key for key in commit.deletes if key.startswith(index.keys.entries))),
+        )
         first = runtime.ports.entropy.randbelow(len(index.enforcers))
         for address in (index.enforcers[first:] + index.enforcers[:first])[:_MAX_ASKED]:
             with suppress(CoterieError):
                 answer = await ask(
-                    runtime.channels[address], "claim_terms", _ANSWER, timeout_s=_ASK_S, body=body
+                    runtime.channels[address], CLAIM_TERMS, _ANSWER, timeout_s=_ASK_S, body=body
                 )
             if isinstance(answer, Commit):
                 return answer
@@ -129,28 +126,11 @@ class ForeignIndexes:
             outcome=Outcome.NOT_APPLIED,
         )
 
-    async def answer(self, path: str, writes: Commit) -> Commit | str:
-        """Return what an index declared here adds to another process's `writes`, or why it refuses them."""
-        index, txn = self._catalog.indexes[path], Transaction(self._catalog.store)
-        txn._puts.update((put.key, put.value) for put in writes.puts)
-        keys = [*txn._puts, *writes.deletes]
-        if not all(
-            key.startswith(self._catalog.runtime.bindings[MapBinding, index.mapping].prefix) for key in keys
-        ):
-            raise InvalidArgument(f"{index!r} does not cover these keys")
-        await read_checked(txn, keys)
-        try:
-            await index.records(self._catalog).update(txn, keys, lenient=True)
-        except AlreadyExists as error:
-            return error.message
-        puts = tuple(Put(key, value) for key, value in txn._puts.items() if key not in keys)
-        return Commit(puts, tuple(sorted(txn._deletes)), txn._checks())
-
 
 def _markers(indexes: Iterable[_Foreign], commit: Commit, *, combined: bool) -> tuple[Put, ...]:
     markers: list[Put] = []
     for index in indexes:
-        written = [put.key for put in commit.puts if put.key.startswith(index.entries)]
+        written = [put.key for put in commit.puts if put.key.startswith(index.keys.entries)]
         markers += index.keys.markers(written, combined=combined)
     return tuple(markers)
 

@@ -13,8 +13,8 @@ from typing import Any
 
 from ...errors import Conflict
 from ...kernel import Step
-from ...ports.store import ABSENT, Commit, Entry, Store
-from .maps import StrongMap
+from ...ports.store import ABSENT, Entry, Store
+from .draft import Draft
 from .transactions import RUNNING, Transaction, Transactional, TransactionBinding
 
 __all__ = ["GroupMember", "NeedsOwnCommit", "TransactionGroup"]
@@ -33,57 +33,53 @@ class NeedsOwnCommit(Exception):
     """The transaction scans, or uses a fence or another database. It must run outside the group."""
 
 
+class _MemberDraft(Draft):
+    """Reads through the `entries` of its group."""
+
+    def __init__(self, store: Store, entries: dict[str, Entry | None]) -> None:
+        super().__init__(store)
+        self.refused = False
+        self._entries = entries
+
+    async def fetch(self, stored: str) -> Entry | None:
+        if stored in self._entries:
+            return self._entries[stored]
+        return self._entries.setdefault(stored, await super().fetch(stored))
+
+    def require_own_commit(self) -> None:
+        self.refused = True
+        raise NeedsOwnCommit
+
+
 class GroupMember(Transaction):
-    """A transaction that reads through its group."""
+    """A transaction that shares its commit with the rest of its group."""
 
-    __slots__ = ("_group", "_refused")
-
-    def __init__(self, store: Store, group: TransactionGroup) -> None:
-        Transaction.__init__(self, store)
-        self._group = group
-        self._refused = False
+    draft: _MemberDraft
 
     async def run(self, function: Callable[[Any, Transaction], Awaitable[None]], argument: Any) -> None:
         """Run `function(argument, txn)`. Raises `NeedsOwnCommit`, even if the function catches that."""
-        RUNNING.set(self)
+        RUNNING.set(self.draft)
         try:
             await function(argument, self)
         except Exception:
-            if not self._refused:
+            if not self.draft.refused:
                 raise
         finally:
-            self._ended = True
-        if self._refused:
+            self.draft.ended = True
+        if self.draft.refused:
             raise NeedsOwnCommit
-        if self._unread or self._maintained or self._chores:
-            await self._prepare()
+        await self.draft.prepare()
 
     async def is_current(self) -> bool:
         """Return whether all that it has read is in the Store now. If not, its error means nothing."""
-        if any(map(_uncommitted, self._reads.values())):
+        if any(map(_uncommitted, self.draft.reads.values())):
             return False
         try:
-            if self._reads:
-                await self._store.commit(Commit((), (), self._checks()))
+            if self.draft.reads:
+                await self.draft.store.commit(self.draft.unchanged())
         except Conflict:
             return False
         return True
-
-    async def _read(self, stored: str) -> Entry | None:
-        entries = self._group.entries
-        if stored in entries:
-            return entries[stored]
-        return entries.setdefault(stored, await super()._read(stored))
-
-    async def _unexpired(self, mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
-        if await mapping._catalog().expiry(mapping).remaining_s(entry) <= 0:
-            self._group.forget()
-            self._leave_group()  # The entry may be one that the group has not committed yet.
-        return entry
-
-    def _leave_group(self) -> None:
-        self._refused = True
-        raise NeedsOwnCommit
 
 
 class TransactionGroup:
@@ -94,7 +90,7 @@ class TransactionGroup:
         """What members read: the group's writes, without a version yet, and a cache of the Store."""
         self._binding = binding
         self._function = function
-        self._all = Transaction(binding.store)
+        self._all = Draft(binding.store)
         self._max_keys = self._room = binding.store.guarantees.max_commit_keys - _STEP_KEYS
         self._bytes = 0
         self._cached: dict[str, int] = {}
@@ -103,45 +99,45 @@ class TransactionGroup:
 
     def begin(self) -> GroupMember:
         """Return a new transaction, which can be added after it has run."""
-        return GroupMember(self._binding.store, self)
+        return GroupMember(_MemberDraft(self._binding.store, self.entries))
 
     def fits(self, txn: GroupMember) -> bool:
         """Return whether the next commit has room for a transaction."""
-        all_ = self._all
+        all_, draft = self._all, txn.draft
         if self._bytes > _MAX_BYTES:
             return False
-        free = self._room - len(all_._reads) - len(all_._puts) - len(all_._deletes) - len(all_._events)
-        added = len(txn._deletes) + len(txn._events)
-        if added + len(txn._reads) + len(txn._puts) <= free:
+        free = self._room - len(all_.reads) - len(all_.puts) - len(all_.deletes) - len(all_.events)
+        added = len(draft.deletes) + len(draft.events)
+        if added + len(draft.reads) + len(draft.puts) <= free:
             return True
-        added += sum(key not in all_._reads for key in txn._reads)
-        return added + sum(key not in all_._puts for key in txn._puts) <= max(free, 0)
+        added += sum(key not in all_.reads for key in draft.reads)
+        return added + sum(key not in all_.puts for key in draft.puts) <= max(free, 0)
 
     def add(self, txn: GroupMember) -> bool:
         """Add a transaction to the next commit; return false if what it has read has changed since."""
-        entries, all_ = self.entries, self._all
-        reads, puts, deletes = all_._reads, all_._puts, all_._deletes
-        for key, seen in txn._reads.items():
+        entries, all_, draft = self.entries, self._all, txn.draft
+        reads, puts, deletes = all_.reads, all_.puts, all_.deletes
+        for key, seen in draft.reads.items():
             if key not in entries:
                 if _uncommitted(seen):
                     return False
                 entries[key] = seen
             elif (now := entries[key]) is not seen and (now and now.value) != (seen and seen.value):
                 return False
-        for key in txn._reads:
+        for key in draft.reads:
             if key not in puts and key not in deletes:
                 reads[key] = entries[key]
-        for key, value in txn._puts.items():
+        for key, value in draft.puts.items():
             self._bytes += len(value) - len(puts.get(key, b""))
             puts[key] = value
             deletes.discard(key)
             entries[key] = Entry(key, value, ABSENT)
-        for key in txn._deletes:
+        for key in draft.deletes:
             puts.pop(key, None)
             deletes.add(key)
             entries[key] = None
-        for event in txn._events:
-            all_._events.append(event)
+        for event in draft.events:
+            all_.events.append(event)
             self._bytes += len(event[0].value)
         return True
 
@@ -149,32 +145,31 @@ class TransactionGroup:
         """Commit all that was added, with the record of `step`. Afterwards the group is empty in any case."""
         all_, entries, function = self._all, self.entries, self._function
         try:
-            with self._binding.operations.begin("transaction", function._name, function) as operation:
-                operation.progress(all_)
-                version = await all_._write(step, b"", None)
+            with self._binding.operations.begin("transaction", function.name, function) as operation:
+                operation.progress(Transaction(all_))
+                version = await all_.commit(step)
         except BaseException:
             entries.clear()
             self._room = max(1, self._room // 2)  # Fewer keys are less likely to conflict.
             self._without_cache = _COMMITS_WITHOUT_CACHE
             raise
         finally:
-            self._all, self._bytes = Transaction(self._binding.store), 0
+            self._all, self._bytes = Draft(self._binding.store), 0
         self._room = min(self._max_keys, 2 * self._room)
         self._without_cache = max(0, self._without_cache - 1)
-        for key, value in all_._puts.items():
+        for key, value in all_.puts.items():
             entries[key] = Entry(key, value, version)
-        for key in all_._reads.keys() | all_.writes:
+        for key in all_.reads.keys() | all_.puts.keys() | all_.deletes:
             entry = entries[key]
             self._cached[key] = _ENTRY_BYTES + (0 if entry is None else len(entry.value))
         if self._without_cache or sum(self._cached.values()) > _MAX_CACHE_BYTES:
             self.forget()
-        for _, committed in all_._events:
-            committed()
+        all_.notify()
 
     def forget(self) -> None:
         """Drop the cache, except for the keys of the next commit."""
         self._cached.clear()
-        for key in self.entries.keys() - self._all._reads.keys() - self._all.writes:
+        for key in self.entries.keys() - self._all.reads.keys() - self._all.puts.keys() - self._all.deletes:
             del self.entries[key]
 
 

@@ -1,4 +1,4 @@
-"""`Layout`: fences off processes that do not know yet that a map has been indexed.
+"""Where maps lie in the Store, and `Layout`, which fences off processes that do not know of an index yet.
 
 One key, `{app}/layout`, holds the tags of all maps. A process may trust its copy for the length of a lease
 (Gray and Cheriton, "Leases", 1989). Whoever adds a tag waits that long before relying on it.
@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -39,7 +39,17 @@ from ...ports.store import (
 )
 from .fencing import unapplied
 
-__all__ = ["INDEX", "UNIQUE", "Layout", "Tags", "layout_key", "read_tags"]
+__all__ = [
+    "INDEX",
+    "UNIQUE",
+    "Amender",
+    "Layout",
+    "Tags",
+    "backfills_prefix",
+    "derived_prefix",
+    "entries_prefix",
+    "maps_prefix",
+]
 
 Tags: TypeAlias = dict[str, list[str]]
 
@@ -51,26 +61,50 @@ LEASE_S = {Scope.PROCESS: 0.1, Scope.MACHINE: 0.25, Scope.NETWORK: 1.0}
 """All processes must agree on these."""
 _DRIFT = 1.1
 
-read_tags: Callable[[bytes], Tags] = record_decoder(Tags, "the layout of the maps")
+_read_tags: Callable[[bytes], Tags] = record_decoder(Tags, "the layout of the maps")
 
 
-def layout_key(app: str) -> str:
-    """Return where the Store keeps the tags of an app's maps."""
-    return f"{app}/layout"
+def maps_prefix(app: str) -> str:
+    """Return what the keys of all entries of an app's strong maps begin with."""
+    return f"{app}/map/"
+
+
+def entries_prefix(app: str, name: str) -> str:
+    """Return what the keys of the entries of one map begin with."""
+    return f"{maps_prefix(app)}{name}/"
+
+
+def derived_prefix(app: str, name: str) -> str:
+    """Return what the keys of the timers and index records of a map begin with."""
+    return f"{app}/derived/{name}/"
+
+
+def backfills_prefix(app: str) -> str:
+    """Return where the progress of each backfill is stored, under the path of its index."""
+    return f"{app}/index/"
+
+
+class Amender(Protocol):
+    """Adapts the commits of a process to the tags of their maps."""
+
+    async def amend(self, commit: Commit, tags: Tags, max_keys: int) -> Commit:
+        """Return what to send for one attempt of `commit`, or raise. Not called while there are no tags."""
+        ...
+
+    async def repairs(self, commit: Commit, tags: Tags) -> tuple[Put, ...]:
+        """Return what to write after a `commit` that may have been applied after the tags changed."""
+        ...
 
 
 class Layout:
     """The Store that maps use, in front of `store`."""
 
-    def __init__(self, app: str, store: Store, clock: Clock, entropy: Entropy) -> None:
+    def __init__(self, app: str, store: Store, clock: Clock, entropy: Entropy, amender: Amender) -> None:
         self._store = store
+        self._amender = amender
         self.tags: Tags = {}
         """By map, as this process last read them."""
-        self.unchanged: Check = Check(layout_key(app), ABSENT)
-        self.amend: Callable[[Commit, Tags], Awaitable[Commit]] | None = None
-        """Adapts each attempt of a commit to the tags, or raises. It is not called while there are none."""
-        self.repair: Callable[[Commit], Awaitable[object]] | None = None
-        """Called with a commit that may have been applied after the tags changed."""
+        self.unchanged: Check = Check(f"{app}/layout", ABSENT)
         limits = store.guarantees
         self._room = limits.max_commit_keys if limits.shared_checks else 0
         """Commits with fewer keys than this can check the layout."""
@@ -90,7 +124,7 @@ class Layout:
         found = Check(self.unchanged.key, version_of(entry))
         if began + self._lease_s >= self._expires_at or found.version > self.unchanged.version:
             if found != self.unchanged:
-                self.tags, self.unchanged = read_tags(entry.value) if entry else {}, found
+                self.tags, self.unchanged = _read_tags(entry.value) if entry else {}, found
             self._extend(began)
         return found
 
@@ -118,7 +152,7 @@ class Layout:
         key = self.unchanged.key
         async for _ in Attempts(self._entropy):
             entry = await self._store.get(key)
-            old, seen = read_tags(entry.value) if entry else {}, Check(key, version_of(entry))
+            old, seen = _read_tags(entry.value) if entry else {}, Check(key, version_of(entry))
             new = old | {name: sorted(change(set(old.get(name, ())), tag)) for name, tag in tags.items()}
             new = {name: each for name, each in new.items() if each}
             if new == old:
@@ -140,7 +174,7 @@ class Layout:
             if self.tags and self._now() >= self._renew_at:
                 await unapplied(self.refresh())  # A tag that was withdrawn must not refuse the commit.
             seen, expires_at, began = self.unchanged, self._expires_at, self._now()
-            sent = await self.amend(commit, self.tags) if self.tags and self.amend else commit
+            sent = await self._amended(commit)
             writes = len(sent.puts) + len(sent.deletes)
             if writes < 2 and began < self._renew_at:
                 break
@@ -165,8 +199,13 @@ class Layout:
             await self._validate_late(sent, seen)
         return revision
 
+    async def _amended(self, commit: Commit) -> Commit:
+        if not self.tags:
+            return commit
+        return await self._amender.amend(commit, self.tags, self.guarantees.max_commit_keys)
+
     async def _retry(self, error: Conflict, commit: Commit, sent: Commit, attempts: Attempts | None) -> int:
-        """Commit again if only checks that `amend` added have failed. Otherwise raise."""
+        """Commit again if only checks that the amender added have failed. Otherwise raise."""
         if error.code != Conflict.code or sent.checks == commit.checks:
             raise error
         await unapplied(self._store.commit(Commit(checks=commit.checks, ranges=commit.ranges)))
@@ -180,8 +219,8 @@ class Layout:
         try:
             if await self.refresh() == seen:
                 return
-            if self.repair is not None:
-                await self.repair(commit)
+            if repairs := await self._amender.repairs(commit, self.tags):
+                await self.commit(Commit(repairs))
         except Unavailable as error:
             error.outcome = Outcome.UNKNOWN
             raise

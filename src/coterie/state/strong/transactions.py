@@ -12,11 +12,9 @@ from collections.abc import Awaitable, Callable, Mapping, Set
 from contextvars import ContextVar
 from functools import partial
 from typing import (
-    TYPE_CHECKING,
     Any,
     Concatenate,
     Generic,
-    NamedTuple,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -40,30 +38,28 @@ from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.external import GivenHeaders
 from ...ports.participant import Branch, SqlConnection
-from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
-from .batches import maintain
-from .deadlines import check_ttl, deadline_of
-from .fencing import Fencing, all_of, commit_fenced, unapplied
-from .two_phase import Coordinator, Database, Decision
-from .values import Item
+from ...ports.store import Entry, Page, Put, Range, Store, version_of
+from .binding import MapBinding, binding_of
+from .counters import StrongCounter
+from .draft import Draft
+from .fencing import Fencing, unapplied
+from .maps import StrongMap
+from .two_phase import Coordinator, Database
+from .values import Item, MapValues
 
-if TYPE_CHECKING:
-    from .counters import StrongCounter
-    from .maps import MapBinding, StrongMap
-
-__all__ = ["Transaction", "TransactionBinding", "Transactional"]
+__all__ = ["RUNNING", "Transaction", "TransactionBinding", "Transactional", "in_transaction"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
 V = TypeVar("V")
 D = TypeVar("D")
-T = TypeVar("T")
 E = TypeVar("E")
 E_contra = TypeVar("E_contra", contravariant=True)
 
 
 _MAX_SCANNED = 10_000
-RUNNING: ContextVar[Transaction] = ContextVar("coterie_transaction")
+RUNNING: ContextVar[Draft] = ContextVar("coterie_transaction")
+"""The draft of the transaction whose function the running code belongs to, or has belonged to."""
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,14 +82,6 @@ class Publishable(Protocol[E_contra]):
         ...
 
 
-class Write(NamedTuple):
-    """A put or a deletion that may need a timer or index records."""
-
-    mapping: StrongMap[Any]
-    ttl_s: float | None = None
-    keep_ttl: bool = False
-
-
 class Transaction:
     """What a transactional function reads and writes through.
 
@@ -101,42 +89,10 @@ class Transaction:
     after the commit. It ends when the function does: a task that outlives the function cannot use it.
     """
 
-    __slots__ = (
-        "_added",
-        "_branches",
-        "_chores",
-        "_coordinator",
-        "_deletes",
-        "_ended",
-        "_events",
-        "_fences",
-        "_maintained",
-        "_puts",
-        "_ranges",
-        "_reads",
-        "_store",
-        "_unread",
-    )
-
-    def __init__(self, store: Store, coordinator: Coordinator | None = None) -> None:
-        self._store = store
-        self._coordinator = coordinator
-        self._branches: dict[str, Branch] = {}
-        """What it does in other databases, by their names."""
-        self._reads: dict[str, Entry | None] = {}
-        self._puts: dict[str, bytes] = {}
-        self._deletes: set[str] = set()
-        self._fences: list[Fencing] = []
-        self._ranges: list[Range] = []
-        self._unread: dict[str, tuple[StrongMap[Any], Any]] = {}
-        """What is put without being read here, to entries that have fields which this version lacks."""
-        self._events: list[tuple[Put, Callable[[], None]]] = []
-        self._maintained: dict[str, Write] = {}
-        self._added: dict[str, str] = {}
-        """The key of its delta, by the prefix of each counter that it adds to."""
-        self._chores: tuple[Callable[[], Awaitable[None]], ...] = ()
-        """What to do before the commit."""
-        self._ended = False
+    def __init__(self, draft: Draft, branches: _Branches | None = None) -> None:
+        self.draft = draft
+        """For Coterie's own use: what it has read and written, as the Store sees it."""
+        self._branches = branches or _Branches(None)
 
     @overload
     async def get(self, mapping: StrongMap[V], key: str) -> V | None: ...
@@ -146,26 +102,12 @@ class Transaction:
     async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
     async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. The commit fails if it changes before then."""
-        binding, stored = mapping.locate(key)
-        self._check(mapping, binding, stored)
-        if stored in self._puts:
-            return mapping.codec.decode(mapping.opened(Entry(stored, self._puts[stored], 0)))
-        if stored in self._deletes:
-            return default
-        entry = await self._entry(mapping, stored)
+        draft, binding = self.draft, self._binding(mapping)
+        stored = binding.locate(key)
+        if stored in draft.puts:
+            return mapping.codec.decode(mapping.opened(Entry(stored, draft.puts[stored], 0)))
+        entry = None if stored in draft.deletes else await binding.read(draft, stored)
         return default if entry is None else mapping.decode(entry)
-
-    async def _entry(self, mapping: StrongMap[Any], stored: str) -> Entry | None:
-        if stored not in self._reads:
-            read = await self._read(stored)
-            if deadline_of(read):
-                read = await self._unexpired(mapping, read)
-            # Of several concurrent reads of a key the first counts: the commit checks one version.
-            self._reads.setdefault(stored, read)
-        return self._reads[stored]
-
-    async def _unexpired(self, mapping: StrongMap[Any], entry: Entry | None) -> Entry | None:
-        return await mapping.unexpired(entry)
 
     async def scan(self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
         """Return the first `limit` entries whose keys start with `prefix`, in the order of their keys.
@@ -173,39 +115,36 @@ class Transaction:
         The commit fails if one of them changes before then, and also if an entry is added among them: so it
         is safe to take the first of a waiting list. Entries that the transaction has put have the version 0.
         """
-        self._check_own_commit()
-        binding, start = mapping.locate_prefix(prefix)
-        self._check(mapping, binding, start)
+        draft, binding = self._own_draft(), self._binding(mapping)
+        start = binding.locate_prefix(prefix)
         # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
-        wanted = limit + len(self._deletes)
+        wanted = limit + len(draft.deletes)
         while True:
-            page = await unapplied(self._store.scan(start, limit=wanted))
-            if await mapping.all_unexpired(page.entries) != list(page.entries):
+            page = await unapplied(draft.store.scan(start, limit=wanted))
+            if await binding.all_unexpired(page.entries) != list(page.entries):
                 continue  # It has deleted expired entries.
             last = page.entries[-1].key if page.more else ""
-            items = self._items(mapping, binding, page, start, last)
+            items = self._items(binding, page, start, last)
             if len(items) >= limit or not page.more or wanted >= _MAX_SCANNED:
                 break
             wanted = min(2 * wanted, _MAX_SCANNED)
-        self._ranges.append(Range(start, last, len(page.entries), page.revision))
+        draft.ranges.append(Range(start, last, len(page.entries), page.revision))
         return items[:limit]
 
-    def _items(
-        self, mapping: StrongMap[V], binding: MapBinding, page: Page, start: str, last: str
-    ) -> list[Item[V]]:
+    def _items(self, binding: MapBinding[V], page: Page, start: str, last: str) -> list[Item[V]]:
         """Return the entries of a page with the transaction's own writes, up to the key `last`."""
         found: dict[str, Entry] = {}
         for entry in page.entries:
-            known = self._reads.setdefault(entry.key, entry)
+            known = self.draft.reads.setdefault(entry.key, entry)
             if known is not None:
                 found[entry.key] = known
-        for key, value in self._puts.items():
+        for key, value in self.draft.puts.items():
             if key.startswith(start) and (not last or key <= last):
                 found[key] = Entry(key, value, 0)
-        seen = (found[key] for key in sorted(found.keys() - self._deletes))
+        seen = (found[key] for key in sorted(found.keys() - self.draft.deletes))
         return [
             Item(entry.key[len(binding.prefix) :], value, entry.version)
-            for entry, value in mapping.readable(seen)
+            for entry, value in binding.values.readable(seen)
         ]
 
     def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: float | None = None) -> None:
@@ -214,31 +153,18 @@ class Transaction:
         Of an entry that was read, also before the transaction, the fields are kept that only a later version
         of the program knows. `ttl_s` is as for `StrongMap.put`.
         """
-        if ttl_s is not None:
-            check_ttl(ttl_s)
-        binding, stored = mapping.locate(key, "write")
-        self._check(mapping, binding, stored)
-        former = None if stored in self._deletes else self._reads.get(stored)
-        self._puts[stored] = mapping.encode(value, former, stored)
-        if stored not in self._deletes and mapping.has_unknown_fields(stored):
-            self._unread[stored] = mapping, value
-        self._deletes.discard(stored)
-        if ttl_s or binding.indexed or stored in self._maintained:
-            self._maintained[stored] = Write(mapping, ttl_s)
+        binding = self._binding(mapping)
+        binding.draft_put(self.draft, binding.locate(key, "write"), value, ttl_s)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` at the commit, if there is one."""
-        binding, stored = mapping.locate(key, "write")
-        self._check(mapping, binding, stored)
-        self._puts.pop(stored, None)
-        self._unread.pop(stored, None)
-        self._deletes.add(stored)
-        if binding.indexed or stored in self._maintained:
-            self._maintained[stored] = Write(mapping)
+        binding = self._binding(mapping)
+        binding.draft_delete(self.draft, binding.locate(key, "write"))
 
     def add(self, counter: StrongCounter, key: str, amount: int = 1) -> None:
         """Add to a counter at the commit. This reads nothing, so it never makes the transaction run again."""
-        counter._stage(self, key, amount)
+        self._binding(counter.deltas)  # Checks that this transaction can write there.
+        counter.draft_add(self.draft, key, amount)
 
     def publish(
         self,
@@ -254,13 +180,12 @@ class Transaction:
         Events of one transaction, or of one after the other, come in their order if they have the same key.
         `key` and `headers` are as for `Topic.publish`.
         """
-        self._check_open()
-        self._events.append(topic.staged(event, after_s, key, headers))
+        self.draft.check_open()
+        self.draft.events.append(topic.staged(event, after_s, key, headers))
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""
-        self._check_own_commit()
-        self._fences.append(fence)
+        self._own_draft().fences.append(fence)
 
     async def connection(self, database: Database) -> SqlConnection:
         """Return a connection to another database, in a transaction that commits together with this one.
@@ -268,117 +193,84 @@ class Transaction:
         Either both commit, or neither. So leave the end of that transaction to Coterie. If this one has to
         run again, the other one is rolled back before.
         """
-        self._check_own_commit()
-        if self._coordinator is None:
-            raise InvalidArgument(f"{database!r} is not declared by the app that runs here")
-        if database.name not in self._branches:
-            branch = await self._coordinator.begin(database)
-            if self._ended or self._branches.setdefault(database.name, branch) is not branch:
-                await branch.close()
-                self._check_open()
-        return self._branches[database.name].connection
+        return await self._branches.connection(database, self._own_draft())
 
     @property
     def reads(self) -> Mapping[str, int]:
         """The version of each entry that it has read, by its key in the Store; 0 for one that is absent."""
-        return {key: version_of(entry) for key, entry in self._reads.items()}
+        return {key: version_of(entry) for key, entry in self.draft.reads.items()}
 
     @property
     def writes(self) -> Set[str]:
         """The keys in the Store that it writes or deletes."""
-        return self._puts.keys() | self._deletes
+        return self.draft.puts.keys() | self.draft.deletes
 
-    def _read(self, stored: str) -> Awaitable[Entry | None]:
-        return unapplied(self._store.get(stored))
+    def _own_draft(self) -> Draft:
+        """Return the draft, for something that cannot share its commit with other transactions."""
+        self.draft.check_open()
+        self.draft.require_own_commit()
+        return self.draft
 
-    def _leave_group(self) -> None:
-        """Raise if this transaction shares its commit with others."""
-
-    def _check_own_commit(self) -> None:
-        """Raise unless this transaction is open, and does not share its commit with others."""
-        self._check_open()
-        self._leave_group()
-
-    def _check_open(self) -> None:
-        if self._ended:
-            raise InvalidArgument(
-                "the transaction is over: its function has ended, so nothing can be added to its commit",
-                hint="await all that uses `txn` before the function returns",
-            )
-
-    def _check(self, mapping: StrongMap[Any], binding: MapBinding, stored: str) -> None:
-        if self._ended:
-            self._check_open()
-        if binding.store is not self._store:
+    def _binding(self, mapping: MapValues[V]) -> MapBinding[V]:
+        binding = binding_of(mapping)
+        self.draft.check_open()
+        if binding.store is not self.draft.store:
             raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
+        return binding
 
-    async def _prepare(self) -> None:
-        """Complete the writes, once: keep unknown fields, and add timers and index records."""
-        for stored, (mapping, value) in self._unread.items():
-            if stored not in self._reads:
-                self._puts[stored] = mapping.encode(value, await self._entry(mapping, stored), stored)
-        for chore in self._chores:
-            await chore()
-        if self._maintained:
-            await maintain(self)
 
-    def _checks(self) -> tuple[Check, ...]:
-        return tuple(map(Check, self._reads, map(version_of, self._reads.values())))
+class _Branches:
+    """What one attempt of a transaction does in other databases."""
 
-    async def _commit(self, name: str, step: Step | None, result: bytes) -> None:
-        """Commit, and within an execution record the `result` of the function with it."""
-        if self._coordinator is None or not self._branches:
-            await self._write(step, result, None)
+    def __init__(self, coordinator: Coordinator | None) -> None:
+        self._begun: dict[str, Branch] = {}
+        """By the names of the databases."""
+        self._coordinator = coordinator
+
+    async def connection(self, database: Database, draft: Draft) -> SqlConnection:
+        """Implement `Transaction.connection`."""
+        if self._coordinator is None:
+            raise InvalidArgument(f"{database!r} is not declared by the app that runs here")
+        if database.name not in self._begun:
+            branch = await self._coordinator.begin(database)
+            if draft.ended or self._begun.setdefault(database.name, branch) is not branch:
+                await branch.close()
+                draft.check_open()
+        return self._begun[database.name].connection
+
+    async def commit(self, name: str, draft: Draft, step: Step | None, result: bytes) -> None:
+        """Commit together with `draft`, whose commit decides what becomes of the other databases."""
+        if self._coordinator is None or not self._begun:
+            await draft.commit(step, result)
         else:
-            unchanged = Commit((), (), self._checks(), ranges=tuple(self._ranges))
-            write = partial(self._write, step, result)
-            await self._coordinator.commit(name, self._branches, unchanged, write)
+            decide = partial(draft.commit, step, result)
+            await self._coordinator.commit(name, self._begun, draft.unchanged(), decide)
 
-    async def _write(self, step: Step | None, result: bytes, decision: Decision | None) -> int:
-        """Commit to the Store, which decides what becomes of the other databases; return the revision."""
-        puts, checks = tuple(map(Put, self._puts, self._puts.values())), self._checks()
-        if decision is not None:
-            puts, checks = (*puts, decision.put), (*checks, decision.check)
-        if self._events:
-            puts = (*puts, *(put for put, _ in self._events))
-        if not puts and not self._deletes and not self._fences and len(self._reads) < 2 and step is None:
-            return 0  # A single linearizable read needs no check: it was true when it was made.
-        commit = Commit(puts, tuple(sorted(self._deletes)), checks, ranges=tuple(self._ranges))
-        if step is not None:
-            commit = await step.add_to(commit, result, "" if decision is None else decision.id)
-            self._fences.append(step.owner)
-        committing = commit_fenced(self._store, commit, all_of(self._fences) if self._fences else None)
-        return await (committing if commit.puts or commit.deletes else unapplied(committing))
+    def meaning(self, error: Exception) -> Exception:
+        """Return the error of Coterie that an error of a database stands for, or else `error` itself."""
+        meanings = (branch.meaning(error) for branch in self._begun.values())
+        return next((each for each in meanings if each is not error), error)
 
-    async def _close(self) -> None:
-        """Roll back what has not committed in other databases."""
-        for branch in self._branches.values():
+    async def close(self) -> None:
+        """Roll back what has not committed."""
+        for branch in self._begun.values():
             await branch.close()
 
-    async def _judge(self, error: Exception) -> Exception | None:
-        """Return what to raise for an error of the function, or None if the function has to run again."""
-        if not await self._saw_one_state():
-            return None
-        for branch in self._branches.values():
-            meaning = branch.meaning(error)
-            if meaning is not error:
-                return None if isinstance(meaning, Conflict) else meaning
-        return error
 
-    async def _saw_one_state(self) -> bool:
-        """Return whether all entries that were read existed at one moment."""
-        if len(self._reads) < 2 and not self._ranges:
-            return True
-        try:
-            await unapplied(self._store.commit(Commit((), (), self._checks(), ranges=tuple(self._ranges))))
-        except Conflict:
-            return False
+async def _saw_one_state(draft: Draft) -> bool:
+    """Return whether all entries that were read existed at one moment."""
+    if len(draft.reads) < 2 and not draft.ranges:
         return True
+    try:
+        await unapplied(draft.store.commit(draft.unchanged()))
+    except Conflict:
+        return False
+    return True
 
 
 def in_transaction() -> bool:
     """Return whether the running code belongs to the function of a transaction."""
-    return (txn := RUNNING.get(None)) is not None and not txn._ended
+    return (draft := RUNNING.get(None)) is not None and not draft.ended
 
 
 class Transactional(SelfRecording, Generic[P, R]):
@@ -391,22 +283,22 @@ class Transactional(SelfRecording, Generic[P, R]):
 
     def __init__(self, function: Callable[Concatenate[Transaction, P], Awaitable[R]]) -> None:
         self.function = function
-        self._name: str = getattr(function, "__qualname__", repr(function))
+        self.name: str = getattr(function, "__qualname__", repr(function))
         self._codec: Codec[Any] | None = None
         functools.update_wrapper(self, function)
 
     def __repr__(self) -> str:
-        return f"<transactional {self._name}>"
+        return f"<transactional {self.name}>"
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         bound = current().bindings[TransactionBinding]
-        step = await current_step(f"transaction {self._name}")
+        step = await current_step(f"transaction {self.name}")
         if step is not None and step.result is not None:
             if step.global_id:
                 await current().bindings[GlobalTransactions].conclude(step.global_id)
             recorded: R = self._results().decode(step.result)
             return recorded
-        with bound.operations.begin("transaction", self._name, self) as operation:
+        with bound.operations.begin("transaction", self.name, self) as operation:
             return await self._run(bound, operation, step, *args, **kwargs)
 
     def _results(self) -> Codec[Any]:
@@ -432,37 +324,43 @@ class Transactional(SelfRecording, Generic[P, R]):
         **kwargs: P.kwargs,
     ) -> R:
         async for _ in Attempts(bound.entropy):
-            txn = Transaction(bound.store, bound.coordinator)
-            RUNNING.set(txn)
+            draft, branches = Draft(bound.store), _Branches(bound.coordinator)
+            txn = Transaction(draft, branches)
+            RUNNING.set(draft)
             try:
                 try:
                     result = await self.function(txn, *args, **kwargs)
                 finally:
-                    txn._ended = True
-                await txn._prepare()
+                    draft.ended = True
+                await draft.prepare()
             except Exception as error:
                 # The function may have raised because it read a mix of two states, which never existed
                 # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
-                told = await txn._judge(error)
-                if told is error:
-                    raise
-                if told is not None:
-                    raise told from error
+                if await _saw_one_state(draft):
+                    meaning = branches.meaning(error)
+                    if meaning is error:
+                        raise
+                    if not isinstance(meaning, Conflict):
+                        raise meaning from error
             else:
                 operation.progress(txn)
-                try:
-                    await txn._commit(self._name, step, b"" if step is None else self._encode(result))
-                except Conflict as error:
-                    if error.code != Conflict.code:
-                        raise  # Fenced: no later attempt can succeed.
-                else:
-                    for _, committed in txn._events:
-                        committed()
+                if await self._commit(draft, branches, step, result):
                     return result
             finally:
-                if txn._branches:
-                    await txn._close()
+                await branches.close()
         raise Conflict(
             f"{self!r} lost each of {Attempts.MOST} races for what it reads",
             hint="read fewer shared keys, or spread the writes over several keys",
         )
+
+    async def _commit(self, draft: Draft, branches: _Branches, step: Step | None, result: R) -> bool:
+        """Commit, within an execution with the `result`. Return false if the function has to run again."""
+        recorded = b"" if step is None else self._encode(result)
+        try:
+            await branches.commit(self.name, draft, step, recorded)
+        except Conflict as error:
+            if error.code != Conflict.code:
+                raise  # `Fenced` or `AlreadyExists`: no later attempt can succeed.
+            return False
+        draft.notify()
+        return True

@@ -15,7 +15,7 @@ from ...ports.codec.encryption import ENCRYPTED, EncryptionKeys, MissingKey
 from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.store import Entry
-from .deadlines import deadline_of, without_deadline
+from .deadlines import without_deadline
 
 __all__ = ["Item", "MapValues"]
 
@@ -40,9 +40,7 @@ class MapValues(Generic[V]):
         self.type = tp
         self.encrypt: EncryptionKeys | None = encrypt
         self.per_tenant: bool = per_tenant
-        self._guarded = per_tenant or encrypt is not None
         self.codec: Codec[V] = codec_for(tp)
-        self._has_objects = self.codec.has_objects
         self._unknown = UnknownFields(self.codec)
 
     def _owner(self, stored: str) -> tuple[str, str]:
@@ -50,29 +48,22 @@ class MapValues(Generic[V]):
         tenant = tenant_of(stored.split("/", 3)[3]) if self.per_tenant else ""
         return tenant, f"map/{self.name}/{tenant}"
 
-    def _guard(self, stored: str, written: bytes) -> bytes:
-        """Encrypt a value that is about to be written, and charge it to its tenant's quota."""
-        written = self.sealed(stored, written)
-        if self.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
-            budgets.charge(self._owner(stored)[0], len(stored) + len(written))
-        return written
-
-    def _unencodable(self, error: Exception) -> InvalidArgument:
-        return InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}")
-
     def encode(self, value: V, former: Entry | None = None, stored: str = "") -> bytes:
         """Return `value` as the store keeps it; raise `InvalidArgument` if it is not of the map's type.
 
         It keeps the fields of the `former` entry that only a later version of the program knows. An
-        encrypted or per-tenant map needs the key in the store, `stored`.
+        encrypted or per-tenant map needs the key in the store, `stored`. The tenant's quota is charged.
         """
         try:
             written = self.codec.encode_valid(value)
         except UNENCODABLE as error:
-            raise self._unencodable(error) from error
+            raise InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}") from error
         if former is not None:
             written = self._unknown.keep(self.opened(former), written)
-        return self._guard(stored, written) if self._guarded else written
+        written = self.sealed(stored, written)
+        if self.per_tenant and (budgets := current().bindings.get(Budgets)) is not None:
+            budgets.charge(self._owner(stored)[0], len(stored) + len(written))
+        return written
 
     def sealed(self, stored: str, written: bytes) -> bytes:
         """Return an encoded value, encrypted for the key `stored` if the map is encrypted."""
@@ -106,12 +97,10 @@ class MapValues(Generic[V]):
 
     def decode(self, entry: Entry) -> V:
         """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
-        written = entry.value if self.encrypt is None else self.opened(entry)
+        written = self.opened(entry)
         try:
             value = self.codec.read(written)
         except UNREADABLE as error:
-            if self.encrypt is None and deadline_of(entry):  # Only here, so that plain values pay nothing.
-                return self.decode(Entry(entry.key, self.opened(entry), entry.version))
             if written.startswith(ENCRYPTED):
                 raise MissingKey(
                     f"{entry.key!r} is encrypted", hint="declare the map with encrypt="
@@ -121,6 +110,6 @@ class MapValues(Generic[V]):
                 f"not a valid {type_name(self.type)}: {error}",
                 hint="was the map's type changed? give new fields defaults, or use a new map name",
             ) from error
-        if self._has_objects:
+        if self.codec.has_objects:
             self._unknown.note(entry.key, written, value)
         return value

@@ -80,7 +80,7 @@ class EventLedger(MemoryWatch):
         """Add a marker to the transaction of a handler."""
         key = f"{self.prefix}marker/{len(self._markers)}"
         self._markers[key] = host, delivery.subscription.topic.binding()._runtime.id, delivery  # noqa: SLF001
-        txn._puts[key] = b""  # noqa: SLF001 - its function has ended, so `put` would refuse
+        txn.draft.put(key, b"")
 
     def offer(self, batch: Batch) -> None:
         for change in batch.changes:

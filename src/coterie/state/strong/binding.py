@@ -1,0 +1,306 @@
+"""`MapBinding`: how one process reads and writes a strong map.
+
+There is one way to write. `draft_put` and `draft_delete` add an entry to a `Draft`, with its timer and its
+index records. A transaction commits the draft itself; a write by itself goes through `transact`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Generic, Literal, TypeAlias, TypeVar
+
+from ...errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge, Unsupported
+from ...kernel import Attempts, Operations, Step, current_step
+from ...kernel.tenancy import tenant_prefix
+from ...ports.context import bound, current
+from ...ports.entropy import Entropy
+from ...ports.store import ABSENT, Entry, Store, version_of
+from .batches import in_batches, read_many
+from .deadlines import check_ttl, deadline_of, with_deadline
+from .draft import Chore, Draft
+from .expiry import Expiry
+from .fencing import Fencing
+from .index_binding import IndexBinding
+from .values import MapValues
+
+__all__ = ["MapBinding", "binding_of"]
+
+V = TypeVar("V")
+
+Drafting: TypeAlias = Callable[[Draft], Awaitable[bytes | None]]
+"""Drafts one attempt of a write. It may return a result, which an execution records."""
+
+
+@dataclass(frozen=True, eq=False)
+class MapBinding(Generic[V]):
+    """A strong map in one process. A `key` is the program's; `stored` is that key as the Store has it."""
+
+    values: MapValues[V]
+    store: Store
+    root: str
+    """What all keys of the map begin with in the Store."""
+    entropy: Entropy
+    operations: Operations = field(default_factory=Operations)
+    expiry: Expiry | None = None
+    indexes: Sequence[IndexBinding] = ()
+    """An edge node has neither these nor `expiry`. The centre sees to both."""
+
+    # Finding keys
+
+    @property
+    def prefix(self) -> str:
+        """What the keys of the running code begin with in the Store: `root`, and perhaps its tenant."""
+        return self.root + tenant_prefix(self.values) if self.values.per_tenant else self.root
+
+    def locate(self, key: str, action: Literal["read", "write"] = "read") -> str:
+        """Return `key` as it is stored. Raises `PermissionDenied` if the map's rule forbids the `action`."""
+        given: object = key
+        if not isinstance(given, str) or not given:  # With the prefix, the Store would accept an empty one.
+            raise InvalidArgument(
+                f"a key of the map {self.values.name!r} must be a non-empty str, not {key!r}"
+            )
+        stored = self.prefix + key
+        self.operations.authorize(action, self.values.name, key)
+        return stored
+
+    def locate_prefix(self, prefix: str) -> str:
+        """Return the same for reading the keys that start with `prefix`, which may be empty."""
+        stored = self.prefix + prefix
+        self.operations.authorize("read", self.values.name, "", lambda: {"prefix": prefix})
+        return stored
+
+    # Reading
+
+    async def get(self, key: str) -> Entry | None:
+        """Return the entry of `key`, unless it has expired."""
+        return await self.unexpired(await self.store.get(self.locate(key)))
+
+    async def get_many(self, keys: Iterable[str], *, atomic: bool) -> dict[str, Entry]:
+        """Implement `StrongMap.get_many`."""
+        located = {self.locate(key): key for key in keys}
+        stored, entries = list(located), list[Entry | None]()
+
+        async def read_all(draft: Draft) -> None:
+            entries[:] = await read_many(self.store, stored, partial(self.read, draft))
+
+        if atomic:
+            await _in_one_commit(self.transact(None, None, read_all))
+        else:
+            found = await read_many(self.store, stored, self.store.get)
+            entries += await self.all_unexpired([each for each in found if each is not None])
+        return {located[each.key]: each for each in entries if each is not None}
+
+    async def unexpired(self, entry: Entry | None) -> Entry | None:
+        """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
+        return await self._expiry().unexpired(entry) if deadline_of(entry) else entry
+
+    async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Apply `unexpired` to a page of entries, and return those that remain."""
+        return await self.expiry.all_unexpired(entries) if self.expiry else list(entries)
+
+    def _expiry(self) -> Expiry:
+        if self.expiry is None:
+            raise Unsupported(
+                f"an edge node cannot use ttl_s in the map {self.values.name!r}",
+                hint="let the centre write entries that expire",
+            )
+        return self.expiry
+
+    # Drafting
+
+    async def read(self, draft: Draft, stored: str) -> Entry | None:
+        """Return an entry as `draft` has first read it, and let the commit check it."""
+        if stored not in draft.reads:
+            entry = await draft.fetch(stored)
+            if deadline_of(entry) and await self._expiry().remaining_s(entry) <= 0:
+                draft.require_own_commit()  # In a group, the entry may be one that is not committed yet.
+                entry = await self.unexpired(entry)
+            # Of several concurrent reads of a key the first counts: the commit checks one version.
+            draft.reads.setdefault(stored, entry)
+        return draft.reads[stored]
+
+    def draft_put(self, draft: Draft, stored: str, value: V, ttl_s: float | None = None) -> None:
+        """Add a put to `draft`. It keeps the fields that only a later version of the program knows."""
+        former = None if stored in draft.deletes else draft.reads.get(stored)
+        chores: list[Chore] = []
+        if (
+            self.values.has_unknown_fields(stored)
+            and stored not in draft.reads
+            and stored not in draft.deletes
+        ):
+            chores.append(partial(self._keep_unknown_fields, stored, value))
+        if ttl_s is not None:
+            check_ttl(ttl_s)
+            chores.append(partial(self._expiry().add_timer, stored, ttl_s))
+        draft.put(stored, self.values.encode(value, former, stored))
+        if chores:
+            draft.defer(stored, *chores)
+        if self.indexes:
+            draft.defer(self.root, self._update_indexes)
+
+    def draft_delete(self, draft: Draft, stored: str) -> None:
+        """Add a deletion to `draft`."""
+        draft.delete(stored)
+        if self.indexes:
+            draft.defer(self.root, self._update_indexes)
+
+    async def _keep_unknown_fields(self, stored: str, value: V, draft: Draft) -> None:
+        draft.puts[stored] = self.values.encode(value, await self.read(draft, stored), stored)
+
+    async def _update_indexes(self, draft: Draft) -> None:
+        keys = [key for key in (*draft.puts, *sorted(draft.deletes)) if key.startswith(self.root)]
+        await draft.read_all(keys)
+        for index in self.indexes:
+            await index.update(draft, keys)
+
+    # Writing
+
+    async def put(
+        self, key: str, value: V, *, expect: int | None, fence: Fencing | None, ttl_s: float | None
+    ) -> int:
+        """Implement `StrongMap.put`."""
+        stored = self.locate(key, "write")
+        expectation = None if expect is None else _Expectation(self, key, stored, expect, ttl_s)
+
+        async def change(draft: Draft) -> None:
+            if expectation is not None:
+                await expectation.add_to(draft)
+            if expect and self.values.codec.has_objects:
+                await self.read(draft, stored)  # For the fields that this version does not know.
+            self.draft_put(draft, stored, value, ttl_s)
+
+        return await self.transact(await current_step(f"put {self.values.name}/{key}"), fence, change)
+
+    async def delete(self, key: str, *, expect: int | None, fence: Fencing | None) -> None:
+        """Implement `StrongMap.delete`."""
+        stored = self.locate(key, "write")
+        expectation = None if expect is None else _Expectation(self, key, stored, expect)
+
+        async def change(draft: Draft) -> None:
+            if expectation is not None:
+                await expectation.add_to(draft)
+            self.draft_delete(draft, stored)
+
+        await self.transact(await current_step(f"delete {self.values.name}/{key}"), fence, change)
+
+    async def update(
+        self, key: str, fn: Callable[[Entry | None], V], *, fence: Fencing | None, ttl_s: float | None
+    ) -> V:
+        """Implement `StrongMap.update`."""
+        stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
+        step = await current_step(f"update {self.values.name}/{key}")
+        if step is not None and step.result is not None:
+            return self.values.decode(Entry(stored, step.result, step.version))
+        self.locate(key, "write")
+        value: V
+
+        async def change(draft: Draft) -> bytes:
+            nonlocal value
+            entry = await self.read(draft, stored)
+            self.draft_put(draft, stored, value := fn(entry), ttl_s)
+            written = draft.puts[stored]
+            if ttl_s is None:
+                draft.puts[stored] = with_deadline(written, deadline_of(entry))
+            return written
+
+        await self.transact(step, fence, change)
+        return value
+
+    async def put_many(
+        self, items: Mapping[str, V], *, atomic: bool, fence: Fencing | None, ttl_s: float | None
+    ) -> None:
+        """Implement `StrongMap.put_many`."""
+        located, written = {key: self.locate(key, "write") for key in items}, 0
+
+        async def commit(keys: Sequence[str]) -> None:
+            nonlocal written
+
+            async def change(draft: Draft) -> None:
+                for key in keys:
+                    self.draft_put(draft, located[key], items[key], ttl_s)
+
+            await self.transact(await current_step(f"put_many {self.values.name}/{min(keys)}"), fence, change)
+            written += len(keys)
+
+        if atomic and items:
+            return await _in_one_commit(commit(list(items)))
+        for value in items.values():
+            self.values.codec.validate(value)
+        # An execution must take the same steps when it runs again, but how much fits a commit can change.
+        size = self.store.guarantees.max_commit_keys if current().execution is None else 1
+        try:
+            return await in_batches(sorted(items), size, commit)
+        except CoterieError as error:
+            if written:
+                error.outcome = Outcome.UNKNOWN
+                error.add_note(f"put_many had written {written} of {len(items)} entries")
+            raise
+
+    async def transact(self, step: Step | None, fence: Fencing | None, change: Drafting) -> int:
+        """Draft `change` until it commits, and return the revision. As a `step`, it commits only once."""
+        if step is not None and step.result is not None:
+            current().acted = True
+            return step.version
+        async for _ in Attempts(self.entropy):
+            draft = Draft(self.store)
+            if fence is not None:
+                draft.fences.append(fence)
+            result = await change(draft)
+            await draft.prepare()
+            try:
+                return await draft.commit(step, result or b"")
+            except Conflict as error:
+                if error.code != Conflict.code:
+                    raise  # `Fenced` or `AlreadyExists`: no later attempt can succeed.
+        raise Conflict(
+            f"entries of the map {self.values.name!r} changed during each of {Attempts.MOST} attempts",
+            hint="spread the writes over several keys",
+        )
+
+
+def binding_of(mapping: MapValues[V]) -> MapBinding[V]:
+    """Return the map as the running node has it. Raises `NotRunning` if that does not declare it."""
+    binding: MapBinding[V] = bound(MapBinding, mapping)
+    return binding
+
+
+@dataclass
+class _Expectation(Generic[V]):
+    """The `expect=` of a write. Where it can, it leaves the comparison to the commit, which spares a read."""
+
+    binding: MapBinding[V]
+    key: str
+    stored: str
+    version: int
+    ttl_s: float | None = None
+    _sent: bool = False
+
+    async def add_to(self, draft: Draft) -> None:
+        """Make an attempt depend on the version. Raises `Conflict` if the entry is known to have another."""
+        binding = self.binding
+        if self._sent and self.version != ABSENT:
+            raise self._conflict()  # The Store has refused the last attempt, and no version comes back.
+        # The Store cannot tell that an entry has expired. If one is in the way, reading it deletes it.
+        may_expire = self._sent or self.ttl_s or (binding.expiry and binding.expiry.in_use)
+        if may_expire or binding.indexes:
+            if version_of(await binding.read(draft, self.stored)) != self.version:
+                raise self._conflict()
+            return
+        draft.expected[self.stored], self._sent = self.version, True
+
+    def _conflict(self) -> Conflict:
+        entry = f"{self.binding.values.name}[{self.key!r}]"
+        return Conflict(
+            f"{entry} is not at version {self.version}" if self.version else f"{entry} exists",
+            hint="read it again and decide again, or use update(key, fn)",
+        )
+
+
+async def _in_one_commit(committing: Awaitable[object]) -> None:
+    try:
+        await committing
+    except TooLarge as error:
+        error.hint = error.hint or "with atomic=False, the entries need not fit one commit"
+        raise
