@@ -8,7 +8,9 @@ from contextlib import AsyncExitStack
 from typing import Any, Protocol
 
 from coterie.engines.tcp import TcpWire
-from coterie.kernel.detection import DetectionConfig, Detector, Known
+from coterie.kernel.detection.config import DetectionConfig
+from coterie.kernel.detection.detector import Detector
+from coterie.kernel.detection.table import Known
 from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Channel, Handlers, Request
 

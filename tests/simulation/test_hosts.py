@@ -17,7 +17,8 @@ from coterie.engines.memory.store import MemoryStore
 from coterie.engines.tcp import TcpWire
 from coterie.errors import AlreadyExists, Unavailable
 from coterie.kernel import Ports
-from coterie.kernel.membership import Membership, MembershipBlock, block
+from coterie.kernel.membership import MembershipBlock, block
+from coterie.kernel.membership.membership import Membership
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing.simulation import World

@@ -5,12 +5,11 @@ writes and what it publishes are one commit, whatever engine has the Log.
 """
 
 from .block import TopicBlock
-from .declarations import TopicDeclarations
 from .events import Event
 from .formats import CloudEvents, Format, Json, Raw
 from .schema_formats import Avro, Protobuf
-from .topic import Options, Subscription, Topic
-from .views import Join, Sliding, Source, Tumbling, View, ViewStatus, fold_over
+from .topic import Subscription, Topic
+from .views import Join, Sliding, Tumbling, View, ViewStatus
 
 __all__ = [
     "Avro",
@@ -19,17 +18,13 @@ __all__ = [
     "Format",
     "Join",
     "Json",
-    "Options",
     "Protobuf",
     "Raw",
     "Sliding",
-    "Source",
     "Subscription",
     "Topic",
     "TopicBlock",
-    "TopicDeclarations",
     "Tumbling",
     "View",
     "ViewStatus",
-    "fold_over",
 ]

@@ -4,17 +4,8 @@ It uses no web framework. `HttpServer` is a server of its own, and any other ASG
 """
 
 from .app import Gateway, create_asgi
-from .backend import Backend, DeclaredErrors
+from .backend import Backend
 from .config import GatewayConfig
-from .problems import Problem
 from .server import HttpServer
 
-__all__ = [
-    "Backend",
-    "DeclaredErrors",
-    "Gateway",
-    "GatewayConfig",
-    "HttpServer",
-    "Problem",
-    "create_asgi",
-]
+__all__ = ["Backend", "Gateway", "GatewayConfig", "HttpServer", "create_asgi"]

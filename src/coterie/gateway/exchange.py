@@ -24,7 +24,6 @@ __all__ = [
     "TOPICS",
     "Exchange",
     "ResponseHeaders",
-    "StreamFormat",
     "WebSocketExchange",
     "stream_format",
 ]

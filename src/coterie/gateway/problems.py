@@ -39,7 +39,6 @@ from .backend import DeclaredErrors
 
 __all__ = [
     "PROBLEM_HEADERS",
-    "STATUSES",
     "ArgumentFault",
     "BadArguments",
     "HttpError",

@@ -28,7 +28,6 @@ __all__ = [
     "cookie",
     "idempotency_key",
     "read_body",
-    "signature",
     "timeout",
 ]
 

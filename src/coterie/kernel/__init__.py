@@ -17,7 +17,7 @@ from .execution import (
     read_record,
 )
 from .leases import StoreLease
-from .operations import KINDS, Kind, Observer, Operation, Operations
+from .operations import Kind, Observer, Operation, Operations
 from .reading import follow, read_all
 from .requirement import Requirement
 from .retention import Retention
@@ -25,7 +25,6 @@ from .runtime import Block, Ports, Runtime
 from .settings.config import NodeConfig
 
 __all__ = [
-    "KINDS",
     "Attempts",
     "Block",
     "Channels",

@@ -36,7 +36,6 @@ __all__ = [
     "StepRecord",
     "before_effect",
     "current_step",
-    "must_record",
     "read_record",
 ]
 

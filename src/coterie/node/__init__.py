@@ -1,13 +1,12 @@
 """`App`, and what runs it as one member of a cluster: the composition root."""
 
-from ..gateway.admin.facts import NodeFacts, NodeStatus
+from ..gateway.admin.facts import NodeStatus
 from ..kernel import NodeConfig, Ports
 from .app import App
 from .connection import Connection, connect
 from .engines import check_guarantees, open_engine
 from .mount import MountedNode, asgi
 from .node import Node
-from .settings import resolve
 from .target import load_app
 
 __all__ = [
@@ -16,7 +15,6 @@ __all__ = [
     "MountedNode",
     "Node",
     "NodeConfig",
-    "NodeFacts",
     "NodeStatus",
     "Ports",
     "asgi",
@@ -24,5 +22,4 @@ __all__ = [
     "connect",
     "load_app",
     "open_engine",
-    "resolve",
 ]

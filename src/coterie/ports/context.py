@@ -20,7 +20,6 @@ __all__ = [
     "Call",
     "Metadata",
     "Principal",
-    "TraceIds",
     "bound",
     "current",
     "enter",

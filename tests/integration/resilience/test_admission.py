@@ -12,7 +12,8 @@ from simulation.topics.virtual import virtual
 from coterie import App, Outcome, Overloaded, Policy, limit
 from coterie.calls.resilience import QueueConfig
 from coterie.errors import DeadlineExceeded
-from coterie.node import Node, resolve
+from coterie.node import Node
+from coterie.node.settings import resolve
 from coterie.testing import Cluster
 
 

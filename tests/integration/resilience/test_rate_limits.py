@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie import App, InvalidArgument, Outcome, RateLimited, Unavailable
-from coterie.calls.resilience import Rate, RateBinding, RateLimit
+from coterie.calls.resilience import Rate, RateLimit
 from coterie.calls.resilience.rate import grant
+from coterie.calls.resilience.shared_rate import RateBinding
 from coterie.calls.services import ErrorRegistry
 from coterie.engines.memory.engine import open_engine
 from coterie.errors import InvalidConfiguration, NotRunning

@@ -15,7 +15,8 @@ import test_server_limits as server_limits
 import test_who_takes_calls as who_takes_calls
 from safeguards import without
 
-from coterie.calls.resilience import AdmissionQueue, Ejection, Limiter, Retry, RetryBudget
+from coterie.calls.resilience import Ejection, Limiter, Retry, RetryBudget
+from coterie.calls.resilience.queue import AdmissionQueue
 from coterie.calls.services import Dispatcher, MethodSpec
 from coterie.calls.services.binding import ServiceBinding
 from coterie.calls.services.dispatch import Hosted

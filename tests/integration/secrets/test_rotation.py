@@ -13,8 +13,9 @@ import pytest
 from coterie import App, CoterieError
 from coterie.errors import PermissionDenied
 from coterie.kernel.secrets import Secret
-from coterie.node import Node, NodeConfig, resolve
+from coterie.node import Node, NodeConfig
 from coterie.node.engines import open_engine
+from coterie.node.settings import resolve
 from coterie.ports.log import Record
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab

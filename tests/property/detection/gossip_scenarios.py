@@ -6,8 +6,10 @@ from itertools import islice, permutations
 
 from gossip_network import Network, name
 
-from coterie.kernel.detection import DetectionConfig, Gossip, Known, State
-from coterie.kernel.detection.messages import Heartbeat, Rumor
+from coterie.kernel.detection.config import DetectionConfig
+from coterie.kernel.detection.gossip import Gossip
+from coterie.kernel.detection.messages import Heartbeat, Rumor, State
+from coterie.kernel.detection.table import Known
 
 __all__ = [
     "a_cut_link_is_no_death",

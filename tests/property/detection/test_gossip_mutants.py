@@ -18,8 +18,9 @@ from gossip_scenarios import (
 )
 from msgspec.structs import replace
 
-from coterie.kernel.detection import DetectionConfig, Gossip, State
-from coterie.kernel.detection.messages import Rumor
+from coterie.kernel.detection.config import DetectionConfig
+from coterie.kernel.detection.gossip import Gossip
+from coterie.kernel.detection.messages import Rumor, State
 
 CONFIG = DetectionConfig()
 

@@ -19,8 +19,10 @@ from gossip_scenarios import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.kernel.detection import DetectionConfig, Gossip, Known, State
-from coterie.kernel.detection.messages import Rumor
+from coterie.kernel.detection.config import DetectionConfig
+from coterie.kernel.detection.gossip import Gossip
+from coterie.kernel.detection.messages import Rumor, State
+from coterie.kernel.detection.table import Known
 
 CONFIG = DetectionConfig()
 rumors = st.builds(

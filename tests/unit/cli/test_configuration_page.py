@@ -11,7 +11,8 @@ import pytest
 
 from coterie.cli.main import _cli
 from coterie.kernel.settings.config import OPTIONS
-from coterie.node import NodeConfig, resolve
+from coterie.node import NodeConfig
+from coterie.node.settings import resolve
 
 PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
 CLUSTER = {"engine", "store", "log", "data", "cluster_key", "certificates", "tls"}

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from coterie.errors import InvalidConfiguration
-from coterie.kernel.detection import Change, DetectionConfig, Gossip, Known, Send, State
+from coterie.kernel.detection.config import DetectionConfig
+from coterie.kernel.detection.gossip import Change, Gossip, Send
 from coterie.kernel.detection.messages import (
     Ack,
     Heartbeat,
@@ -15,9 +16,11 @@ from coterie.kernel.detection.messages import (
     Ping,
     PingRequest,
     Rumor,
+    State,
     decode,
     encode,
 )
+from coterie.kernel.detection.table import Known
 
 CONFIG = DetectionConfig()
 

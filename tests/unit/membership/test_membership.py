@@ -10,7 +10,8 @@ import pytest
 
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import LeaseLost, Outcome, Unavailable
-from coterie.kernel.membership import Event, Member, Membership, MemberState
+from coterie.kernel.membership import Event, Member, MemberState
+from coterie.kernel.membership.membership import Membership
 from coterie.ports.system import SystemClock, SystemEntropy
 
 LEASE_S = 0.4

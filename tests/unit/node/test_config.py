@@ -12,7 +12,8 @@ from coterie import App
 from coterie.cli.up import node_config
 from coterie.errors import InvalidConfiguration
 from coterie.kernel.detection.messages import Id
-from coterie.node import Node, NodeConfig, resolve
+from coterie.node import Node, NodeConfig
+from coterie.node.settings import resolve
 
 
 def sources(settings: list[Any]) -> dict[str, str]:

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from coterie.gateway.admin.facts import status_of
+from coterie.gateway.admin.facts import NodeFacts, status_of
 from coterie.kernel.membership import Member, MemberState
-from coterie.node import NodeFacts
 
 SERVICES = {"calls": 1, "pending": 0}
 

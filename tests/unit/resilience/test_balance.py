@@ -11,9 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.calls.resilience import (
-    AdaptiveLimit,
     AdaptiveLimitConfig,
-    AdmissionQueue,
     Balancer,
     ConsistentHash,
     LeastRequests,
@@ -25,6 +23,8 @@ from coterie.calls.resilience import (
     Target,
     Weighted,
 )
+from coterie.calls.resilience.limit import AdaptiveLimit
+from coterie.calls.resilience.queue import AdmissionQueue
 from coterie.errors import InvalidConfiguration
 
 FIVE = [Target(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]

@@ -20,10 +20,10 @@ from coterie.calls.resilience import (
     Rate,
     Retry,
     RetryBudgetConfig,
-    check_deadline,
     deadline,
     remaining_s,
 )
+from coterie.calls.resilience.deadlines import check_deadline
 from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call

@@ -13,20 +13,11 @@ import test_breaker as breaker
 import test_retry as retry
 import test_transcripts as transcripts
 
-from coterie.calls.resilience import (
-    AdaptiveLimit,
-    AdmissionQueue,
-    Breaker,
-    ConsistentHash,
-    Ejection,
-    Gcra,
-    Loads,
-    Local,
-    PeakEwma,
-    Retry,
-    RetryBudget,
-)
+from coterie.calls.resilience import Breaker, ConsistentHash, Ejection, Gcra, Loads, Local, Retry, RetryBudget
 from coterie.calls.resilience.breaker import Window
+from coterie.calls.resilience.latency import PeakEwma
+from coterie.calls.resilience.limit import AdaptiveLimit
+from coterie.calls.resilience.queue import AdmissionQueue
 
 transcript = transcripts.test_the_transcript
 

@@ -8,16 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.calls.resilience import (
-    Gcra,
-    PeakEwma,
-    Policy,
-    Quantiles,
-    Rate,
-    Retry,
-    RetryBudget,
-    RetryBudgetConfig,
-)
+from coterie.calls.resilience import Gcra, Policy, Rate, Retry, RetryBudget, RetryBudgetConfig
+from coterie.calls.resilience.latency import PeakEwma, Quantiles
 from coterie.errors import Conflict, InvalidConfiguration, Outcome, Overloaded, Unavailable
 
 

@@ -10,9 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from coterie.calls.resilience import (
-    AdaptiveLimit,
     AdaptiveLimitConfig,
-    AdmissionQueue,
     BreakerConfig,
     Ejection,
     Gcra,
@@ -22,6 +20,8 @@ from coterie.calls.resilience import (
     RetryBudgetConfig,
     Target,
 )
+from coterie.calls.resilience.limit import AdaptiveLimit
+from coterie.calls.resilience.queue import AdmissionQueue
 
 Step = Callable[[float, list[str]], str]
 MACHINES: dict[str, tuple[Callable[[], Step], str]] = {}

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from coterie import App, CoterieError, Lease, NotFound, Outcome, PermissionDenied, Tick, Transaction
-from coterie.kernel import KINDS, Observer, Operation, Operations
+from coterie.kernel import Observer, Operation, Operations
+from coterie.kernel.operations import KINDS
 from coterie.testing import Cluster
 
 

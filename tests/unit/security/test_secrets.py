@@ -13,7 +13,7 @@ import pytest
 from coterie import App, EncryptionKeys, InvalidArgument
 from coterie.cli.options import note_exposed
 from coterie.errors import InvalidConfiguration
-from coterie.node import resolve
+from coterie.node.settings import resolve
 from coterie.testing import Cluster
 
 WORD = "hunter2-" * 4

@@ -16,7 +16,7 @@ from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.kernel.telemetry.log_output import LogFormatter, LogHandler
 from coterie.kernel.telemetry.logs import MAX_GROUPS, ErrorGroups
-from coterie.node import resolve
+from coterie.node.settings import resolve
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call, Metadata, Principal
 from coterie.ports.repeats import Repeats

@@ -12,27 +12,23 @@ from .balance import (
     Target,
     Weighted,
 )
-from .block import LimitBlock, PolicyListener
+from .block import LimitBlock
 from .breaker import Breaker, BreakerConfig, BreakerState
-from .deadlines import check_deadline, deadline, remaining_s
-from .declarations import LimitDeclarations
+from .deadlines import deadline, remaining_s
 from .ejection import Ejection, EjectionConfig
 from .guard import Guard
 from .keys import idempotency_key
-from .latency import PeakEwma, Quantiles
-from .limit import AdaptiveLimit, AdaptiveLimitConfig
+from .limit import AdaptiveLimitConfig
 from .limiter import Limiter
 from .policy import Hedge, Policy
-from .queue import AdmissionQueue, Priority, QueueConfig, Waiting
+from .queue import Priority, QueueConfig
 from .rate import Gcra, Rate
 from .retry import Retry, RetryBudget, RetryBudgetConfig
-from .shared_rate import RateBinding, RateLimit, WhenUnsure
+from .shared_rate import RateLimit, WhenUnsure
 from .throttle import Throttle
 
 __all__ = [
-    "AdaptiveLimit",
     "AdaptiveLimitConfig",
-    "AdmissionQueue",
     "Balancer",
     "Breaker",
     "BreakerConfig",
@@ -45,22 +41,17 @@ __all__ = [
     "Hedge",
     "LeastRequests",
     "LimitBlock",
-    "LimitDeclarations",
     "Limiter",
     "Listener",
     "Loads",
     "Local",
-    "PeakEwma",
     "Policy",
     "PolicyEvent",
     "PolicyEventKind",
-    "PolicyListener",
     "PowerOfTwo",
     "Priority",
-    "Quantiles",
     "QueueConfig",
     "Rate",
-    "RateBinding",
     "RateLimit",
     "Retry",
     "RetryBudget",
@@ -68,10 +59,8 @@ __all__ = [
     "RoundRobin",
     "Target",
     "Throttle",
-    "Waiting",
     "Weighted",
     "WhenUnsure",
-    "check_deadline",
     "deadline",
     "idempotency_key",
     "remaining_s",

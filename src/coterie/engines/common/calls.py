@@ -36,7 +36,6 @@ __all__ = [
     "End",
     "Failed",
     "Goodbye",
-    "Id",
     "Item",
     "ReceivedRequest",
     "Refused",
@@ -47,7 +46,6 @@ __all__ = [
     "failed",
     "failure_of",
     "printable",
-    "refusal_of",
     "refused",
     "too_large",
 ]

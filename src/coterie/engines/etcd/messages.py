@@ -10,7 +10,6 @@ from .proto import distant_part, fields, number, part, signed
 __all__ = [
     "RANGE",
     "KeyValue",
-    "Range",
     "Txn",
     "Watched",
     "compact_request",

@@ -15,7 +15,6 @@ from ...ports.store import Commit
 
 __all__ = [
     "Append",
-    "Callback",
     "CreateTopic",
     "DeleteTopic",
     "DoCommit",

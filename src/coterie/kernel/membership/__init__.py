@@ -2,17 +2,6 @@
 
 from .block import MembershipBlock
 from .directory import Endpoint, MemberDirectory
-from .machine import Event, EventKind, Member, MemberState, View
-from .membership import Membership
+from .machine import Event, EventKind, Member, MemberState
 
-__all__ = [
-    "Endpoint",
-    "Event",
-    "EventKind",
-    "Member",
-    "MemberDirectory",
-    "MemberState",
-    "Membership",
-    "MembershipBlock",
-    "View",
-]
+__all__ = ["Endpoint", "Event", "EventKind", "Member", "MemberDirectory", "MemberState", "MembershipBlock"]

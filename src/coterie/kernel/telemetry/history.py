@@ -20,7 +20,6 @@ __all__ = [
     "DETAIL",
     "FRAME_S",
     "KEPT_S",
-    "MAX_PERIODS",
     "MAX_WINDOW_S",
     "SUMMARIES",
     "Detail",

@@ -13,12 +13,10 @@ from .values import (
     Buffer,
     Codec,
     codec_for,
-    decode_hook,
     encode_hook,
     received_hook,
     refuse_loss,
     result_codec,
-    schema_hook,
     type_name,
 )
 from .versions import UnknownFields, canonical, fields_with_defaults
@@ -35,7 +33,6 @@ __all__ = [
     "UnknownFields",
     "canonical",
     "codec_for",
-    "decode_hook",
     "encode_hook",
     "field_finder",
     "fields_of",
@@ -49,6 +46,5 @@ __all__ = [
     "record_decoder",
     "refuse_loss",
     "result_codec",
-    "schema_hook",
     "type_name",
 ]

@@ -22,15 +22,7 @@ except ModuleNotFoundError as _missing:
         "TLS between nodes needs the package cryptography", hint="pip install 'coterie[security]'"
     ) from _missing
 
-__all__ = [
-    "ROOT_PREFIX",
-    "Key",
-    "Root",
-    "fingerprint",
-    "parse_der",
-    "parse_pem",
-    "roots_of",
-]
+__all__ = ["ROOT_PREFIX", "Key", "Root", "parse_der", "parse_pem", "roots_of"]
 
 ROOT_PREFIX = "Coterie root "
 """How the names of our own roots begin."""

@@ -7,19 +7,17 @@ every lease has a token that only rises, and a write that names the lease is ref
 from .barrier import Barrier
 from .block import CoordinationBlock
 from .coordination import Coordination
-from .declarations import CoordinationDeclarations
 from .election import Election, Leader
 from .leaders import LeaderFunction
 from .lease import Lease
 from .locks import Lock, ReadWriteLock, Semaphore
 from .sequence import Sequence
-from .settings import Settings, SettingsFeed, SettingsVersion
+from .settings import Settings, SettingsVersion
 
 __all__ = [
     "Barrier",
     "Coordination",
     "CoordinationBlock",
-    "CoordinationDeclarations",
     "Election",
     "Leader",
     "LeaderFunction",
@@ -29,6 +27,5 @@ __all__ = [
     "Semaphore",
     "Sequence",
     "Settings",
-    "SettingsFeed",
     "SettingsVersion",
 ]

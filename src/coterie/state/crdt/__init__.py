@@ -2,7 +2,7 @@
 
 from .counters import Counter
 from .dots import Dot, VersionVector, meet
-from .entries import EMPTY, Delta, Entries, Entry, merge, pack, unpack
+from .entries import EMPTY, Delta, Entries, merge, pack, unpack
 from .kinds import Kind, Mergeable, Record, kind_of
 from .registers import Flag, MultiValue, Register
 from .sets import AddWinsSet, RemoveWinsSet
@@ -24,7 +24,6 @@ __all__ = [
     "Delta",
     "Dot",
     "Entries",
-    "Entry",
     "Flag",
     "Kind",
     "Mergeable",
