@@ -25,11 +25,11 @@ from coterie import (
     RemoveWinsSet,
     deadline,
 )
-from coterie.state.merged import block, frontier, journal, log, maps, roster, storage, sync
+from coterie.state.merged import block, frontier, journal, log, roster, storage, sync
 from coterie.state.merged.messenger import Messenger
 
 app = App("wanderers")
-vars(maps)["PARTITIONS"] = roster.PARTITIONS = 4  # There are only two keys.
+roster.PARTITIONS = 4  # There are only two keys.
 SMALL_LIMITS = (
     (sync, "_BATCH_BYTES", 1),  # Changes arrive one by one.
     (storage, "MAX_HISTORY_BYTES", 1500),  # A replica that is behind needs a whole state.

@@ -9,10 +9,10 @@ import random
 from contextlib import suppress
 
 from coterie import App, CoterieError, Counter, deadline
-from coterie.state.merged import block, maps, roster
+from coterie.state.merged import block, roster
 
 app = App("quorums")
-vars(maps)["PARTITIONS"] = roster.PARTITIONS = 1
+roster.PARTITIONS = 1
 block.REPLACE_AFTER_S = 0.5
 MAPS = [app.map(f"of{n}", Counter, consistency="eventual", replicas=n) for n in (1, 2, 3)]
 

@@ -8,7 +8,7 @@ import pytest
 from replica_site import Site, simulated
 
 from coterie import App, Counter
-from coterie.state.merged import maps, roster
+from coterie.state.merged import roster
 
 KEYS = [f"k{number}" for number in range(8)]
 
@@ -26,8 +26,7 @@ KEYS = [f"k{number}" for number in range(8)]
 @simulated
 async def test_no_operation_fails(site: Site, steps: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A step starts (+), stops (-) or kills (!) hosts, while the host a keeps writing and reading."""
-    for module in (maps, roster):
-        monkeypatch.setattr(module, "PARTITIONS", 8)
+    monkeypatch.setattr(roster, "PARTITIONS", 8)
     app = App("shop")
     likes = app.map("likes", Counter, consistency="eventual", replicas=3)
     counts = dict.fromkeys(KEYS, 0)

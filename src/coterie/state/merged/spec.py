@@ -9,7 +9,7 @@ from ...errors import InvalidConfiguration
 from ...ports.codec import EncryptionKeys
 from ...ports.ranges import Range
 from ..crdt import Kind, Mergeable, kind_of
-from .roster import IN_CAUSAL_LOG, PARTITIONS, logs_of
+from .roster import IN_CAUSAL_LOG, logs_of
 
 __all__ = ["MapSpec"]
 
@@ -50,4 +50,4 @@ class MapSpec(Generic[M]):
 
     def log_name(self, stored: str) -> str:
         """Return the log that holds a stored key."""
-        return self.logs[crc32(stored.encode()) % PARTITIONS if self.replicas else 0]
+        return self.logs[crc32(stored.encode()) % len(self.logs) if self.replicas else 0]
