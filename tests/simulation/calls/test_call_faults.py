@@ -45,7 +45,7 @@ class Bank(FaultyCluster):
     """A node with idempotent methods that nobody retries by a policy. `runs` counts how often they began."""
 
     def __init__(self, nodes: int = 1) -> None:
-        app = App("bank", policy=Policy(retry=None))
+        app = App("bank", policy=Policy(retry=None, timeout_s=30))
         app.error(Declined)
         self.balances = balances = app.map("balances", int)
         self.notes = notes = app.map("notes", str)
