@@ -11,13 +11,14 @@ import tempfile
 from collections.abc import Generator
 from pathlib import Path
 
-import click
 import msgspec
 
 from ..errors import InvalidArgument
 from ..node import App
 from ..node.compatibility import Change, Verdict, compare
-from .options import Command, as_json, epilog, load, target
+from . import generator
+from .generator import Terminal
+from .options import as_json, load
 from .output import echo, print_json, print_table
 
 __all__ = ["command", "old_program"]
@@ -25,34 +26,27 @@ __all__ = ["command", "old_program"]
 _REVISION = "git:"
 
 
-@click.command(
-    "check",
-    cls=Command,
-    epilog=epilog(
-        "coterie check shop.py --against git:HEAD~1",
-        "coterie check shop.py --against old/shop.py",
-        "coterie check shop.py --against git:v1.4 --json",
-    ),
-)
-@target
-@click.option(
-    "--against",
-    required=True,
-    metavar="OLD",
-    help="The version that runs now: a TARGET of its own, or git:REVISION for TARGET in that revision.",
-)
-@as_json
-def command(target: str, against: str, json_: bool) -> None:
+@generator.command("check", (as_json,))
+def command(terminal: Terminal, target: str, *, against: str) -> None:
     """Show what has changed from an old version of TARGET, and whether both can run at the same time.
 
     They do so during each rolling upgrade. Exits with 0 if all changes are compatible, and with 1 if one
     breaks something or has to be made in two steps.
+
+    Options:
+        --against OLD: The version that runs now: a TARGET of its own, or git:REVISION for TARGET in that
+            revision.
+
+    Examples:
+        coterie check shop.py --against git:HEAD~1
+        coterie check shop.py --against old/shop.py
+        coterie check shop.py --against git:v1.4 --json
     """
     with _old_version(target, against) as old:
         before = _load_apart(old)
     after, _, _ = load(target, {})
     changes = compare(before, after)
-    if json_:
+    if terminal.json:
         print_json(
             {"compatible": _all_compatible(changes), "changes": [msgspec.structs.asdict(c) for c in changes]}
         )

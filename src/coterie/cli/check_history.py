@@ -12,7 +12,7 @@ from rich.text import Text
 from ..errors import InvalidArgument
 from ..testing.history import MODELS, History, Interval, Verdict, check, decode_history, read_history
 from ..testing.history.operations import show
-from .options import as_json, epilog
+from .options import Command, as_json, epilog
 from .output import console, print_json, print_table
 
 __all__ = ["command"]
@@ -34,6 +34,7 @@ def _options(options: dict[str, Any]) -> str:
 
 @click.command(
     "check-history",
+    cls=Command,
     epilog=epilog(
         "coterie check-history history.jsonl --model register",
         "coterie check-history history.jsonl --model append -o isolation=serializable",

@@ -20,7 +20,7 @@ from datetime import datetime
 from enum import Enum
 from pathlib import Path
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import click
 import msgspec
@@ -35,13 +35,27 @@ from . import options
 from .options import Command, load, no_node, read_json, seconds, with_runtime
 from .output import echo, pick, print_json, print_rows, visible
 
-__all__ = ["File", "Generated", "Program", "command", "confirm", "generate", "print_result", "view"]
+__all__ = [
+    "File",
+    "Generated",
+    "Length",
+    "Program",
+    "Terminal",
+    "comma_separated",
+    "command",
+    "confirm",
+    "generate",
+    "print_result",
+    "view",
+]
 
 T = TypeVar("T")
 _Decorator = Callable[[Any], Any]
 
-File = Annotated[Path, Cli(parse=click.Path(dir_okay=False, path_type=Path))]
+File = Annotated[Path, click.Path(dir_okay=False, path_type=Path)]
 """A path that is not a folder."""
+Length = Annotated[float, Cli("--time", time=("1s", "24h"))]
+"""How long a test lasts."""
 
 _SECTION = re.compile(r"^(Options|Examples):\n", re.MULTILINE)
 _OPTION = re.compile(r"^    (--[\w-]+) ?(\S*): (.+(?:\n {8}.+)*)", re.MULTILINE)
@@ -56,14 +70,27 @@ _TYPES: dict[object, click.ParamType[Any]] = {
 
 
 @dataclass(frozen=True)
-class Program:
-    """The program that a command was given as TARGET, loaded, and whether `--json` was asked for."""
+class Terminal:
+    """Whoever gave a command: a person, or a machine that asked for `--json`."""
+
+    json: bool
+
+    def report(self, text: str, **facts: object) -> None:
+        """Print `text` for a person, unless it is empty, or `facts` for a machine."""
+        if self.json:
+            print_json(facts)
+        elif text:
+            echo(text)
+
+
+@dataclass(frozen=True)
+class Program(Terminal):
+    """A terminal, with the program that was named there as TARGET."""
 
     target: str
     app: App
     config: NodeConfig
     settings: list[Setting]
-    json: bool
 
     def run(self, body: Callable[[Runtime], Awaitable[T]], *, empty: Callable[[T], bool] | None = None) -> T:
         """Connect to the engine and return the result of `body`: see `with_runtime`."""
@@ -79,26 +106,24 @@ class Program:
 
         return self.run(if_any)
 
-    def report(self, text: str, **facts: object) -> None:
-        """Print `text` for a person, unless it is empty, or `facts` for a machine."""
-        if self.json:
-            print_json(facts)
-        elif text:
-            echo(text)
-
 
 class Generated(Command):
     """A command that was made of a function."""
 
-    def __init__(self, words: str, **settings: Any) -> None:
-        super().__init__(words.rpartition(" ")[2], **settings)
-        self.words = words
+    def __init__(self, name: str, **settings: Any) -> None:
+        super().__init__(name.rpartition(" ")[2], **settings)
+        self.words = name
+        """All that follows `coterie`, such as `locks release`."""
 
 
 def command(
     words: str, shared: Sequence[_Decorator] = (options.engine_options, options.as_json)
 ) -> Callable[[Callable[..., None]], Generated]:
-    """Make a command of a function whose first parameter is the `Program`, and add the `shared` options."""
+    """Make a command of a function, and add the `shared` options.
+
+    If its first parameter is a `Program`, the command takes a TARGET and loads it with the shared options.
+    Otherwise that is a `Terminal`, and the function gets them by name.
+    """
     return lambda function: _build(words, function, function, shared)
 
 
@@ -164,6 +189,11 @@ def confirm(program: Program, consequence: str) -> None:
     click.confirm(visible(f"{consequence[0].upper()}{consequence[1:]}. Continue?"), abort=True)
 
 
+def comma_separated(text: str) -> tuple[str, ...]:
+    """Return the names in an option such as `kill,pause`. The word `none` adds none."""
+    return tuple(name for name in map(str.strip, text.split(",")) if name not in {"", "none"})
+
+
 def _progress() -> Callable[[str], None]:
     """Return a function that prints what it is told, but only every few seconds."""
     told_s = time.monotonic()
@@ -191,22 +221,26 @@ def _build(
     own = [_parameter(each, *helps.get(each.flag, ("", ""))) for each in parameters_of(declaration)]
     own += extra
 
-    def callback(target: str, *, json_: bool = False, **given: Any) -> None:
-        arguments = {str(each.name): given.pop(str(each.name)) for each in own}
-        run(Program(target, *load(target, given), json_), **arguments)
+    loads = next(iter(get_type_hints(run).values())) is Program
+
+    def callback(*, json_: bool = False, **given: Any) -> None:
+        if not loads:
+            run(Terminal(json_), **given)
+            return
+        target, arguments = given.pop("target"), {str(each.name): given.pop(str(each.name)) for each in own}
+        run(Program(json_, target, *load(target, given)), **arguments)
 
     examples = options.epilog(*map(str.strip, sections.get("Examples", "").splitlines()))
-    params = [click.Argument(["target"]), *own]
-    made = Generated(words, callback=callback, params=params, help=text, epilog=examples)
-    for add in shared:
-        add(made)
-    return made
+    params = [click.Argument(["target"]), *own] if loads else own
+    for add in reversed(shared):
+        add(callback)
+    return click.command(words, cls=Generated, params=params, help=text, epilog=examples)(callback)
 
 
 def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Parameter:
     """Return an argument or an option for click."""
-    cli, (tp, bounds) = parameter.cli, _unwrapped(parameter.type)
-    many = get_origin(tp) in {tuple, dict}
+    cli, (tp, notes) = parameter.cli, _unwrapped(parameter.type)
+    many = get_origin(tp) in {tuple, dict} and not cli.parse
     default = parameter.default if cli.default is None else cli.default
     required = default is msgspec.NODEFAULT
     settings: dict[str, Any] = {"required": required}
@@ -216,16 +250,17 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
         metavar, default = "TIME", _time_text(default)
     elif cli.parse:
         settings["type"] = cli.parse
+        default = ",".join(default) if isinstance(default, tuple) else default
     elif cli.json:
         settings["callback"] = _json
     elif get_origin(tp) is dict:
         settings["callback"], metavar = _pairs, "NAME=VALUE"
     elif tp is not bool:
-        settings["type"] = click.Choice(cli.choices) if cli.choices else _type(tp, bounds, cli.most)
+        settings["type"] = click.Choice(cli.choices) if cli.choices else _type(tp, notes, cli.most)
     if not required and not many and default is not None and default is not False:
         settings["default"] = default
     if not parameter.flag:
-        name = cli.metavar or parameter.name.rstrip("_").upper()
+        name = cli.metavar or "|".join(cli.choices) or parameter.name.rstrip("_").upper()
         name = (name if required else f"[{name}]") + "..." * many
         return click.Argument(
             [parameter.name], metavar=name, nargs=-1 if many else 1, envvar=cli.variable, **settings
@@ -233,7 +268,10 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
     if tp is bool:
         settings["is_flag"] = True
     return click.Option(
-        [parameter.flag, parameter.name],
+        [
+            f"{parameter.flag}/--no-{parameter.flag[2:]}" if default is True else parameter.flag,
+            parameter.name,
+        ],
         multiple=many,
         metavar=metavar or cli.metavar or None,
         help=" ".join(help_.split()) or cli.help,
@@ -242,25 +280,26 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
     )
 
 
-def _unwrapped(tp: Any) -> tuple[Any, msgspec.Meta]:
-    """Return a type without `Annotated` and `| None`, and its bounds."""
-    bounds = msgspec.Meta()
+def _unwrapped(tp: Any) -> tuple[Any, list[object]]:
+    """Return a type without `Annotated` and `| None`, and what it was annotated with."""
+    notes: list[object] = []
     while get_origin(tp) in {Annotated, Union, UnionType}:
-        tp, *notes = (each for each in get_args(tp) if each is not NoneType)
-        bounds = next((each for each in notes if isinstance(each, msgspec.Meta)), bounds)
-    return tp, bounds
+        tp, *more = (each for each in get_args(tp) if each is not NoneType)
+        notes += more
+    return tp, notes
 
 
-def _type(tp: Any, bounds: msgspec.Meta, most: float | None) -> click.ParamType[Any]:
+def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[Any]:
     if get_origin(tp) is tuple:
         tp = get_args(tp)[0]
     if get_origin(tp) is Literal:
         return click.Choice(get_args(tp))
     if issubclass(tp, Enum):
         return _Members(tp)
+    bounds = next((each for each in notes if isinstance(each, msgspec.Meta)), msgspec.Meta())
     least, most = bounds.gt if bounds.ge is None else bounds.ge, most or bounds.le
     if least is None:
-        return _TYPES[tp]
+        return next((each for each in notes if isinstance(each, click.ParamType)), _TYPES[tp])
     limited: Callable[..., click.ParamType[Any]] = click.IntRange if tp is int else _FloatRange
     return limited(least, None if most == math.inf else most, min_open=bounds.ge is None)
 

@@ -45,7 +45,7 @@ def list_jobs(
         print_rows(
             (_row(job, found.now) for job in found.jobs), f"The app {program.app.name!r} schedules nothing."
         )
-        if history is not None:
+        if history is not None and latest:
             _show_history(latest, found.now)
 
 

@@ -31,7 +31,6 @@ __all__ = [
     "REMOVED_COMMANDS",
     "SOURCE_VARIABLE",
     "Command",
-    "F",
     "Group",
     "ListGroup",
     "always_audit",
@@ -50,7 +49,6 @@ __all__ = [
     "read_json",
     "run_async",
     "seconds",
-    "target",
     "tenant",
     "with_runtime",
 ]
@@ -92,7 +90,6 @@ _AUDITED_PARAMETERS = (
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
-target: Callable[[F], F] = click.argument("target")
 as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="Print JSON, for machines.")
 tenant: Callable[[F], F] = click.option("--tenant", metavar="NAME", help="Act on the data of this tenant.")
 """`connected` applies it."""

@@ -17,50 +17,36 @@ import click
 from ..errors import InvalidConfiguration
 from ..kernel.telemetry.log_output import configure
 from ..node import App, Node, NodeConfig, Ports
-from .options import (
-    Command,
-    as_json,
-    epilog,
-    load,
-    name_option,
-    node_options,
-    note_exposed,
-    place_of,
-    run_async,
-    target,
-)
+from . import generator
+from .generator import Program
+from .options import as_json, name_option, node_options, note_exposed, place_of, run_async
 from .output import echo, forget_reader, json_line
 
 __all__ = ["command", "serve"]
 
 
-@click.command(
-    "run",
-    cls=Command,
-    epilog=epilog(
-        "coterie run examples/shop.py",
-        "coterie run shop:app --http 127.0.0.1:8080 --name alpha",
-        "coterie run shop:app --engine sqlite:////var/lib/shop/shop.db --http off",
-        "coterie run plant.py --edge wss://centre.example --sync hours=hall-7/",
-    ),
-)
-@target
-@name_option
-@click.option("--until-eof", is_flag=True, help="Stop when standard input ends, as with its parent process.")
-@click.option("--console", is_flag=True, help="Serve the console without a login. Never behind a proxy.")
-@node_options
-@as_json
-def command(target: str, until_eof: bool, console: bool, json_: bool, **options: Any) -> None:
+@generator.command("run", (name_option, node_options, as_json))
+def command(program: Program, *, until_eof: bool = False, console: bool = False) -> None:
     """Run one node of the app TARGET.
 
     SIGTERM or Ctrl-C drains it: it finishes what it accepted, then leaves. A second one hurries.
+
+    Options:
+        --until-eof: Stop when standard input ends, as with its parent process.
+        --console: Serve the console without a login. Never behind a proxy.
+
+    Examples:
+        coterie run examples/shop.py
+        coterie run shop:app --http 127.0.0.1:8080 --name alpha
+        coterie run shop:app --engine sqlite:////var/lib/shop/shop.db --http off
+        coterie run plant.py --edge wss://centre.example --sync hours=hall-7/
     """
-    app, config, settings = load(target, options)
-    note_exposed(settings)
+    note_exposed(program.settings)
+    config = program.config
     if console:
         config = dataclasses.replace(config, gateway={"console": True, **config.gateway})
     configure(config.log_level, config.log_format, config.name, own_process=True)
-    run_async(serve(app, config, until_eof=until_eof, as_json=json_))
+    run_async(serve(program.app, config, until_eof=until_eof, as_json=program.json))
 
 
 async def serve(

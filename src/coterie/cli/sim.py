@@ -6,19 +6,24 @@ import contextlib
 import os
 import signal
 import sys
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any
+from typing import Annotated
 
 import click
+from msgspec import Meta
 
 from ..edge.disk import subscriptions
 from ..errors import InvalidArgument
+from ..gateway.admin.registry import Cli
 from ..testing.simulation import Edits
 from ..testing.simulation.program import Campaign, Trial, importable
 from ..testing.simulation.standin import Weakness
 from ..testing.simulation.world import CLASSES
+from . import generator
 from .check import old_program
-from .options import Command, as_json, epilog, load, seconds, target
+from .generator import Length, Program, comma_separated
+from .options import as_json
 from .sim_report import JsonReport, Report, TextReport
 
 __all__ = ["command"]
@@ -26,97 +31,36 @@ __all__ = ["command"]
 _FOUND, _UNDECIDED = 1, 3
 
 
-def _classes(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str, ...] | None:
-    if text is None:
-        return None
-    names = tuple(name.strip() for name in text.split(",") if name.strip())
+def _names(text: str, what: str, known: Collection[str]) -> tuple[str, ...]:
+    names = comma_separated(text)
     for name in names:
-        if name not in CLASSES and name != "none":
-            raise click.BadParameter(f"there is no class of faults {name!r}; there are {', '.join(CLASSES)}")
-    return tuple(name for name in names if name != "none")
-
-
-def _weak(_: click.Context, __: click.Parameter, text: str | None) -> tuple[str, ...]:
-    names = tuple(name.strip() for name in (text or "").split(",") if name.strip())
-    for name in names:
-        if name not in list(Weakness):
-            raise click.BadParameter(f"there is no weakness {name!r}; there are {', '.join(Weakness)}")
+        if name not in known:
+            raise click.BadParameter(f"there is no {what} {name!r}; there are {', '.join(known)}")
     return names
 
 
-@click.command(
-    "sim",
-    cls=Command,
-    epilog=epilog(
-        "coterie sim examples/shop.py --universes 1000 --jobs 2",
-        "coterie sim examples/shop.py --faults crash,partition --time 5m",
-        "coterie sim examples/shop.py --weak stale-reads",
-        "coterie sim examples/shop.py --from git:HEAD~1",
-        "coterie sim examples/plant.py --edges 2 --sync 'hours={name}/' --time 5m",
-        "coterie sim examples/shop.py --replay 42",
-    ),
-)
-@target
-@click.option(
-    "--universes",
-    type=click.IntRange(1, 10_000_000),
-    default=100,
-    show_default=True,
-    help="How many universes to try, at most: the first that fails is the last.",
-)
-@click.option("--jobs", type=click.IntRange(1, 1024), help="Universes at a time; by default one a processor.")
-@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The first universe.")
-@click.option(
-    "--nodes", type=click.IntRange(1, 100), default=3, show_default=True, help="Nodes in each universe."
-)
-@click.option("--edges", type=click.IntRange(0, 100), default=0, help="Edge nodes, which run the schedules.")
-@click.option(
-    "--sync",
-    multiple=True,
-    metavar="MAP=PREFIX",
-    help="What each edge syncs; {name} is its name. Repeatable.",
-)
-@click.option(
-    "--faults",
-    callback=_classes,
-    metavar="CLASS,...",
-    help="Only these classes of faults (or none); by default all, about half of them in each universe.",
-)
-@click.option(
-    "--time",
-    "duration_s",
-    callback=seconds,
-    default="60s",
-    show_default=True,
-    help="How long faults happen in a universe, in virtual time.",
-)
-@click.option(
-    "--intensity", type=click.IntRange(1, 100), default=1, help="Inject this many times as many faults."
-)
-@click.option(
-    "--weak",
-    callback=_weak,
-    metavar="WEAKNESS,...",
-    help="Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.",
-)
-@click.option(
-    "--from",
-    "old",
-    metavar="OLD",
-    help="Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that revision.",
-)
-@click.option(
-    "--shrink",
-    type=click.IntRange(0, 100_000),
-    default=200,
-    show_default=True,
-    help="The most universes that are run to make a failure small.",
-)
-@click.option(
-    "--replay", metavar="SEED[:FILE]", help="Run one universe, with the edits in FILE, and show it."
-)
-@as_json
-def command(target: str, **options: Any) -> None:
+_Faults = Annotated[tuple[str, ...] | None, Cli(parse=lambda text: _names(text, "class of faults", CLASSES))]
+_Weaknesses = Annotated[tuple[str, ...], Cli(parse=lambda text: _names(text, "weakness", list(Weakness)))]
+
+
+@generator.command("sim", (as_json,))
+def command(
+    program: Program,
+    *,
+    universes: Annotated[int, Meta(ge=1, le=10_000_000)] = 100,
+    jobs: Annotated[int, Meta(ge=1, le=1024)] | None = None,
+    seed: Annotated[int, Meta(ge=0)] = 0,
+    nodes: Annotated[int, Meta(ge=1, le=100)] = 3,
+    edges: Annotated[int, Meta(ge=0, le=100)] = 0,
+    sync: tuple[str, ...] = (),
+    faults: _Faults = None,
+    duration_s: Length = 60,
+    intensity: Annotated[int, Meta(ge=1, le=100)] = 1,
+    weak: _Weaknesses = (),
+    old: Annotated[str | None, Cli("--from")] = None,
+    shrink: Annotated[int, Meta(ge=0, le=100_000)] = 200,
+    replay: str | None = None,
+) -> None:
     """Try a program in many universes of faults, each on simulated hosts and in virtual time.
 
     TARGET declares its users with @app.workload, and may say what must hold with @app.always and
@@ -126,45 +70,63 @@ def command(target: str, **options: Any) -> None:
 
     With --from, the nodes begin with an old version. They are restarted as the new one, one by one, some also
     back, while clients of both versions are at work.
+
+    Options:
+        --universes: How many universes to try, at most: the first that fails is the last.
+        --jobs: Universes at a time; by default one a processor.
+        --seed: The first universe.
+        --nodes: Nodes in each universe.
+        --edges: Edge nodes, which run the schedules.
+        --sync MAP=PREFIX: What each edge syncs; {name} is its name. Repeatable.
+        --faults CLASS,...: Only these classes of faults (or none); by default all, about half of them in each
+            universe.
+        --time: How long faults happen in a universe, in virtual time.
+        --intensity: Inject this many times as many faults.
+        --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
+        --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
+            revision.
+        --shrink: The most universes that are run to make a failure small.
+        --replay SEED[:FILE]: Run one universe, with the edits in FILE, and show it.
+
+    Examples:
+        coterie sim examples/shop.py --universes 1000 --jobs 2
+        coterie sim examples/shop.py --faults crash,partition --time 5m
+        coterie sim examples/shop.py --weak stale-reads
+        coterie sim examples/shop.py --from git:HEAD~1
+        coterie sim examples/plant.py --edges 2 --sync 'hours={name}/' --time 5m
+        coterie sim examples/shop.py --replay 42
     """
-    synced = subscriptions(load(target, {})[0], ",".join(options["sync"]))
-    if bool(synced) != bool(options["edges"]):
+    target, synced = program.target, ",".join(sync)
+    if bool(subscriptions(program.app, synced)) != bool(edges):
         raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
     app, folder = importable(target)
-    old: str | None = options["old"]
-    with contextlib.ExitStack() as files:
-        module = app.partition(":")[0]
-        folders = () if old is None else files.enter_context(old_program(target, module, old))
-        _run(target, app, folder, folders, options)
-
-
-def _run(target: str, app: str, folder: str, old: tuple[str, ...], options: dict[str, Any]) -> None:
-    trial = Trial(
-        app=app,
-        nodes=options["nodes"],
-        edges=options["edges"],
-        sync=",".join(options["sync"]),
-        duration_s=options["duration_s"],
-        intensity=options["intensity"],
-        faults=options["faults"],
-        weak=options["weak"],
-        old=old,
-        old_name=options["old"] or "",
-    )
-    replay: str | None = options["replay"]
-    seeds = range(options["seed"], options["seed"] + options["universes"])
-    campaign = Campaign(
-        trial,
-        path=(folder, *sys.path),
-        seeds=seeds,
-        jobs=options["jobs"] or os.cpu_count() or 1,
-    )
-    report = (JsonReport if options["json_"] else TextReport)(target, trial)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _interrupt)
-    if replay is not None:
-        sys.exit(_replay(campaign, report, *_universe(replay)))
-    sys.exit(_explore(campaign, report, options["shrink"]))
+    with (
+        contextlib.nullcontext(())
+        if old is None
+        else old_program(target, app.partition(":")[0], old) as folders
+    ):
+        trial = Trial(
+            app=app,
+            nodes=nodes,
+            edges=edges,
+            sync=synced,
+            duration_s=duration_s,
+            intensity=intensity,
+            faults=faults,
+            weak=weak,
+            old=folders,
+            old_name=old or "",
+        )
+        seeds = range(seed, seed + universes)
+        campaign = Campaign(trial, path=(folder, *sys.path), seeds=seeds, jobs=jobs or os.cpu_count() or 1)
+        report = (JsonReport if program.json else TextReport)(target, trial)
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, _interrupt)
+        sys.exit(
+            _explore(campaign, report, shrink)
+            if replay is None
+            else _replay(campaign, report, *_universe(replay))
+        )
 
 
 def _interrupt(number: int, _frame: object) -> None:

@@ -10,9 +10,9 @@ import sys
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from itertools import cycle
-from typing import Any
+from typing import Annotated, Any, Literal
 
-import click
+from msgspec import Meta
 
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.settings.addresses import is_loopback, parse_advertise
@@ -21,10 +21,12 @@ from ..node import App, NodeConfig, check_guarantees, open_engine
 from ..ports import Scope, mask_url
 from ..ports.system import SystemClock, SystemEntropy
 from ..testing.lab import Cluster
+from . import generator
 from .board import Board
 from .engines import find_clusters, keep, running
 from .faults import FaultInjector
-from .options import Command, as_json, epilog, load, node_options, note_exposed, run_async, target
+from .generator import Terminal
+from .options import as_json, load, node_options, note_exposed, run_async
 from .output import on_terminal
 from .supervisor import Child, Supervisor, node_arguments
 
@@ -39,40 +41,17 @@ Urls = dict[str, Any]
 """The URLs of engines that were started here, by the option that named them."""
 
 
-@click.command(
-    "up",
-    cls=Command,
-    epilog=epilog(
-        "coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8000, :8001, :8002",
-        "coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports",
-        "coterie up examples/shop.py --engine nats                 # starts three members of NATS as well",
-        "coterie up examples/shop.py --engine postgres             # or another of: coterie lab list",
-        "coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console",
-        "coterie up shop:app --json | jq -c 'select(.event == \"ready\")'",
-    ),
-)
-@target
-@click.option("--nodes", type=click.IntRange(1, 64), default=3, show_default=True, help="How many nodes.")
-@click.option("--restart/--no-restart", default=True, show_default=True, help="Start a node that died again.")
-@click.option(
-    "--members",
-    type=click.Choice(["1", "3"]),
-    help="How many members of an engine that is started here; by default 3 if they elect a leader, else 1.",
-)
-@click.option("--zones", default="", metavar="A,B,C", help="Spread the nodes over these zones.")
-@click.option("--chaos", is_flag=True, help="Let `coterie chaos` and the console inject faults.")
-@click.option("--console", is_flag=True, help="Serve the console without a login. Never behind a proxy.")
-@node_options
-@as_json
+@generator.command("up", (node_options, as_json))
 def command(
+    terminal: Terminal,
     target: str,
-    nodes: int,
-    restart: bool,
-    members: str | None,
-    zones: str,
-    chaos: bool,
-    console: bool,
-    json_: bool,
+    *,
+    nodes: Annotated[int, Meta(ge=1, le=64)] = 3,
+    restart: bool = True,
+    members: Literal[1, 3] | None = None,
+    zones: str = "",
+    chaos: bool = False,
+    console: bool = False,
     **options: Any,
 ) -> None:
     """Run several nodes of the app TARGET on this machine until Ctrl-C.
@@ -82,11 +61,28 @@ def command(
 
     --engine, --store and --log take a URL or the name of an engine, such as etcd; coterie lab list has all.
     One that is named is started as well, empty, and ends with this command, with all that it holds.
+
+    Options:
+        --nodes: How many nodes.
+        --restart: Start a node that died again.
+        --members: How many members of an engine that is started here; by default 3 if they elect a leader,
+            else 1.
+        --zones A,B,C: Spread the nodes over these zones.
+        --chaos: Let `coterie chaos` and the console inject faults.
+        --console: Serve the console without a login. Never behind a proxy.
+
+    Examples:
+        coterie up examples/shop.py --nodes 3                     # http://127.0.0.1:8000, :8001, :8002
+        coterie up shop:app --nodes 2 --http 127.0.0.1:0          # any free ports
+        coterie up examples/shop.py --engine nats                 # starts three members of NATS as well
+        coterie up examples/shop.py --engine postgres             # or another of: coterie lab list
+        coterie up examples/shop.py --chaos --zones a,b,c         # kill and partition them in the console
+        coterie up shop:app --json | jq -c 'select(.event == "ready")'
     """
     clusters = _clusters(options, members)
     app, config, settings = load(target, {**options, **dict.fromkeys(clusters)})
     note_exposed(settings)
-    if config.log_format == "text" and on_terminal() and not json_:
+    if config.log_format == "text" and on_terminal() and not terminal.json:
         options["log_format"] = "color"  # The nodes write to pipes.
     configs = [node_config(app.name, config, index) for index in range(nodes)]
     if zones:
@@ -116,7 +112,7 @@ def command(
             for each in configs
         ]
 
-    up = Up(app, config, children, restart=restart, as_json=json_, injector=injector)
+    up = Up(app, config, children, restart=restart, as_json=terminal.json, injector=injector)
     lost = run_async(up.run(clusters))
     if lost:
         raise Unavailable(
@@ -131,10 +127,10 @@ def _looks_deployed(app: App, config: NodeConfig) -> bool:
     return has_peers or bool(app.rules) or "trusted_hosts" in config.gateway
 
 
-def _clusters(options: dict[str, Any], members: str | None) -> dict[str, Cluster]:
+def _clusters(options: dict[str, Any], members: int | None) -> dict[str, Cluster]:
     if members is None and all(":" in (options[name] or ":") for name in _NAMING):
         return {}
-    return find_clusters(options, int(members) if members is not None else None)
+    return find_clusters(options, members)
 
 
 def node_config(app: str, config: NodeConfig, index: int) -> NodeConfig:

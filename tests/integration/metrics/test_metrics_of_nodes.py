@@ -187,4 +187,4 @@ async def test_the_command(tmp_path: Path) -> None:
         assert "█".encode() in seen
         assert b"\x1b[?1049l" in seen  # It restores the screen.
     assert "no node of shop" in (await run()).stderr
-    assert "from 1 to 300 seconds" in (await run("--window=nan")).stderr
+    assert "nan is not a number" in (await run("--window=nan")).stderr

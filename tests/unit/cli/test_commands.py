@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -74,6 +75,18 @@ def test_each_command_has_help_with_examples(run: Run, command: str) -> None:
     assert ran.code == 0
     assert f"\nExamples:\n  coterie {command} " in ran.out
     assert "--json" in ran.out
+
+
+def test_a_node_loads_nothing_of_testing_and_no_help_needs_an_extra() -> None:
+    code = """
+import sys
+sys.modules.update(dict.fromkeys(["asyncpg", "cryptography", "jwt", "nats", "redis"]))
+from coterie.cli import main
+main(["run", "--help"])
+assert "coterie.testing" not in sys.modules
+main(["--help"])
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.DEVNULL)
 
 
 def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:

@@ -72,7 +72,7 @@ class Cli:
     time: tuple[str, str] | None = None
     """Seconds are written as 30s or 5m. These are the least and the most."""
     parse: Callable[[str], object] | None = None
-    """Makes the value of its text, or raises `ValueError`."""
+    """Makes the value of its text."""
     json: bool = False
     """The text must be JSON, and `-` stands for standard input."""
 
@@ -91,9 +91,11 @@ class Parameter:
 
 
 def parameters_of(function: Callable[..., object]) -> list[Parameter]:
-    """Return the parameters of a function, except for the first."""
+    """Return the named parameters of a function, except for the first."""
     types, found = get_type_hints(function, include_extras=True), []
     for each in list(inspect.signature(function).parameters.values())[1:]:
+        if each.kind is each.VAR_KEYWORD:
+            continue
         tp = types[each.name]
         notes = get_args(tp)[1:] if get_origin(tp) is Annotated else ()
         cli = next((note for note in notes if isinstance(note, Cli)), Cli())
