@@ -42,11 +42,10 @@ class _Expired(Exception):
 class IncomingStream:
     """A stream as its reader sees it: the items that it has not taken yet, and how it ended."""
 
-    __slots__ = ("deadline", "end", "items", "number", "taken", "waiter")
+    __slots__ = ("deadline", "end", "items", "taken", "waiter")
 
     def __init__(self, deadline: float) -> None:
         self.deadline: float = deadline
-        self.number: int = 0
         self.items: deque[bytes] = deque()
         self.end: Exception | None = None
         self.taken: int = 0
@@ -65,13 +64,11 @@ class Calling(CallConnection):
         """Done once the handshake is complete, or has failed."""
         self.draining: bool = False
         """Whether the listener takes no new calls."""
-        self.pending: dict[int, tuple[asyncio.Future[bytes], float, int]] = {}
-        """The requests under way: where the reply goes, the deadline, and the number of the message."""
+        self.pending: dict[int, tuple[asyncio.Future[bytes], float]] = {}
+        """The requests under way: where the reply goes, and the deadline."""
         self.streams: dict[int, IncomingStream] = {}
         self.deadlines: Deadlines = Deadlines(self.loop, self._sweep)
         self.last_id: int = 0
-        self.lost_from: float = inf
-        """The messages from this number on did not arrive. Known once the connection is lost."""
 
     def received(self, message: Any) -> None:
         if isinstance(message, Reply):
@@ -112,7 +109,7 @@ class Calling(CallConnection):
 
     def _sweep(self, now: float) -> float:
         """End the calls whose time is over at `now`; return the earliest deadline of the others."""
-        deadlines = {id_: deadline for id_, (_, deadline, _) in self.pending.items()}
+        deadlines = {id_: deadline for id_, (_, deadline) in self.pending.items()}
         deadlines.update((id_, stream.deadline) for id_, stream in self.streams.items())
         for id_, deadline in deadlines.items():
             if deadline <= now:
@@ -127,12 +124,9 @@ class Calling(CallConnection):
         if not self.ready.done():
             self.ready.set_exception(reason)
             self.ready.exception()  # It may be that nobody waits for it any more.
-        numbers = {id_: number for id_, (_, _, number) in self.pending.items()}
-        numbers.update((id_, stream.number) for id_, stream in self.streams.items())
-        for id_, number in numbers.items():
-            outcome = Outcome.NOT_APPLIED if number >= self.lost_from else Outcome.UNKNOWN
-            why = f"the connection was lost while the call was under way: {reason}"
-            self._end(id_, Unavailable(why, outcome=outcome))
+        why = f"the connection was lost while the call was under way: {reason}"
+        for id_ in (*self.pending, *self.streams):
+            self._end(id_, Unavailable(why, outcome=Outcome.UNKNOWN))
 
 
 class CallChannel(Generic[C]):
@@ -173,9 +167,9 @@ class CallChannel(Generic[C]):
             connection = await self._connected(deadline)
             timeout_s = deadline - time()
         id_ = connection.last_id = connection.last_id + 1
-        number = connection.send(Request(id_, target, timeout_s, body, metadata), size)
+        connection.send(Request(id_, target, timeout_s, body, metadata), size)
         future: asyncio.Future[bytes] = create_future()
-        connection.pending[id_] = future, deadline, number
+        connection.pending[id_] = future, deadline
         if deadline < connection.deadlines.next:
             connection.deadlines.watch(deadline)
         try:
@@ -206,7 +200,7 @@ class CallChannel(Generic[C]):
         if deadline < connection.deadlines.next:
             connection.deadlines.watch(deadline)
         try:
-            incoming.number = connection.send(Request(id_, target, timeout_s, body, metadata, credit), size)
+            connection.send(Request(id_, target, timeout_s, body, metadata, credit), size)
             while True:
                 while incoming.items:
                     item = incoming.items.popleft()

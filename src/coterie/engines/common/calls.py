@@ -13,7 +13,6 @@ from typing import Annotated, Any, get_args
 import msgspec
 
 from ...errors import (
-    CoterieError,
     DeadlineExceeded,
     InvalidArgument,
     NotFound,
@@ -195,15 +194,9 @@ def refused(message: Refused) -> Exception:
         return Failure(
             message.code, message.message, hint=message.hint, outcome=Outcome.NOT_APPLIED, refused=True
         )
-    return refusal_of(message.code, f"the peer refused the call: {message.message}")
-
-
-def refusal_of(code: str, message: str, outcome: Outcome = Outcome.NOT_APPLIED) -> CoterieError:
-    """Return the error for a peer that refused a call, or closed the connection, with this `code`."""
-    for kind in (Overloaded, DeadlineExceeded, PermissionDenied, ProtocolError):
-        if code == kind.code:
-            return kind(printable(message), outcome=outcome)
-    return Unavailable(printable(message), outcome=outcome)
+    kinds = {each.code: each for each in (Overloaded, DeadlineExceeded, PermissionDenied, ProtocolError)}
+    text = printable(f"the peer refused the call: {message.message}")
+    return kinds.get(message.code, Unavailable)(text, outcome=Outcome.NOT_APPLIED)
 
 
 _MAX_SENTENCE = 500

@@ -56,11 +56,11 @@ class CallConnection:
         """Return when the connection is not congested any more, or is lost."""
         raise NotImplementedError
 
-    def send(self, message: Any, body_bytes: int = 0) -> int:
+    def send(self, message: Any, body_bytes: int = 0) -> None:
         """Send `message`, whose body has `body_bytes`, with the others of this turn of the loop.
 
         It is lost if the connection is. If it cannot be encoded or is too large, `unsent` gets it in a later
-        turn. Returns a number that rises with each message, where the wire can tell which ones arrived.
+        turn.
         """
         raise NotImplementedError
 

@@ -130,7 +130,6 @@ class NatsConnection:
             client.options["max_reconnect_attempts"] = -1
             self._inbox = client.new_inbox()
             await client.subscribe(f"{self._inbox}.*", cb=self._replied)
-            await self.subscribe(client)
             self.check()  # The engine may have been closed meanwhile.
         except BaseException:
             self._login_required = bool(client._server_info.get("auth_required"))  # noqa: SLF001 - as above
@@ -141,9 +140,6 @@ class NatsConnection:
     def _login(self) -> dict[str, str | None]:
         login = with_latest_login(self.config)
         return {"user": login.user or None, "password": login.password or None, "token": login.token or None}
-
-    async def subscribe(self, client: EndableClient) -> None:
-        """Make the subscriptions of a subclass, with a client that was just connected."""
 
     async def disconnected(self) -> None:
         """Called when the connection is lost. The client reconnects and restores its subscriptions."""

@@ -214,14 +214,13 @@ class TcpConnection(CallConnection, asyncio.Protocol):
     async def writable(self) -> None:
         await self._writable.wait()
 
-    def send(self, message: Any, body_bytes: int = 0) -> int:
+    def send(self, message: Any, body_bytes: int = 0) -> None:
         self._out.append(message)
         if not self._flushing:
             self._flushing = True
             self.loop.call_soon(self.flush)
         if body_bytes > _LARGE_BYTES:
             self.flush()
-        return 0
 
     def flush(self) -> None:
         """Write the messages that wait to be sent."""
