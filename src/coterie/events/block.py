@@ -71,6 +71,7 @@ class TopicBlock(Block):
         self._native: dict[Subscription[Any], NativeGroup] = {}
         self._log_clock = LogClock(runtime)
         self._groups: Groups | None = None
+        self._lag: LagMetrics | None = None
         self._background = Background(runtime.ports.entropy.random)
         self._events = Counter(
             "coterie_events_total",
@@ -211,7 +212,7 @@ class TopicBlock(Block):
     def readings(self) -> Iterable[tuple[Key, Reading]]:
         for topic, publisher in self._publishers.items():
             yield ("topic", topic.name), publisher.meter.reading()
-        if self._groups is not None:
+        if self._lag is not None:
             lag = self._lag.by_subscription()
             for name, each in self.runtime.app.declared(Subscription).items():
                 meter = self.runtime.bindings[Meter, each]
@@ -224,7 +225,7 @@ class TopicBlock(Block):
                 yield Usage("consumer", owner.unit, progress.load, 1)
 
     def collect(self) -> Iterable[Family]:
-        if self._groups is not None:
+        if self._groups is not None and self._lag is not None:
             yield self._events.family()
             yield from self._lag.collect()
             yield gauge("coterie_partitions", "Partitions that this node works on.", len(self._groups.owned))

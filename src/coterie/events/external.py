@@ -38,7 +38,9 @@ class ExternalLog:
         self, runtime: Runtime, keys: Keys, topic: TopicDefinition[Any], external: ExternalTopic
     ) -> None:
         self.external = external
-        self._runtime = runtime
+        self._on_node = runtime.node
+        self._store = runtime.ports.store
+        self._entropy = runtime.ports.entropy
         self._topic = topic
         self._writer_key = keys.writer(topic.name)
         self._secret = b""
@@ -55,7 +57,7 @@ class ExternalLog:
 
         Only a node raises if the broker is down. A caller may never use the topic.
         """
-        with suppress(*(() if self._runtime.node else (CoterieError,))):
+        with suppress(*(() if self._on_node else (CoterieError,))):
             await self.create(self._topic.name, self._topic.partitions)
         self._background.run(f"counting the partitions of {self._topic.name}", self._refresh)
         with suppress(CoterieError):  # Whoever publishes gets the error. The app may only read.
@@ -75,7 +77,7 @@ class ExternalLog:
                 outcome=Outcome.NOT_APPLIED,
             )
         count = self._topic.partitions
-        return self.external.partition_of(key, count) if key else self._runtime.ports.entropy.randbelow(count)
+        return self.external.partition_of(key, count) if key else self._entropy.randbelow(count)
 
     async def create(self, topic: str, partitions: int) -> None:
         """Create nothing, but check that the topic exists, and note its number of partitions."""
@@ -121,14 +123,14 @@ class ExternalLog:
         await self._background.stop()
 
     async def _load_secret(self) -> None:
-        ports, key = self._runtime.ports, self._writer_key
+        key = self._writer_key
         while not self._secret:
-            if (entry := await ports.store.get(key)) is not None:
+            if (entry := await self._store.get(key)) is not None:
                 self._secret = entry.value
                 return
             with suppress(Conflict):  # Another node was first.
-                put = Put(key, ports.entropy.secret(32))
-                await ports.store.commit(Commit((put,), (), (Check(key, ABSENT),)))
+                put = Put(key, self._entropy.secret(32))
+                await self._store.commit(Commit((put,), (), (Check(key, ABSENT),)))
 
     def _signed(self, partition: int, record: Record, name: str, text: str) -> str:
         """Return the text of a reserved header, followed by its signature."""
@@ -144,7 +146,7 @@ class ExternalLog:
             for name, text in record.headers
         ]
         if (name := self._topic.format.id_header) and not header(record, name):
-            headers.append((name, header(record, ID) or self._runtime.ports.entropy.identifier()))
+            headers.append((name, header(record, ID) or self._entropy.identifier()))
         return Record(record.value, record.key, tuple(headers))
 
     def _incoming(self, partition: int, record: Record) -> Record:

@@ -38,6 +38,7 @@ class Outbox:
         self.relays: dict[int, Callable[[], None]] = {}
         """What wakes the relays that run on this node, by partition."""
         self._runtime = runtime
+        self._store = runtime.ports.store
         self._keys = keys
         self._topic = topic
         self._background = Background(runtime.ports.entropy.random)
@@ -100,7 +101,7 @@ class Outbox:
     async def _is_full(self, partition: int) -> bool:
         prefix, after, events, size = self._keys.outbox(self._topic, partition), "", 0, 0
         while True:
-            page = await self._runtime.ports.store.scan(prefix, after=after, limit=_PAGE)
+            page = await self._store.scan(prefix, after=after, limit=_PAGE)
             events += len(page.entries)
             size += sum(len(entry.value) for entry in page.entries)
             full = events >= _MAX_EVENTS or size >= _MAX_BYTES
@@ -123,7 +124,7 @@ class Outbox:
         while self._waking[partition]:
             self._waking[partition] = False
             with suppress(CoterieError):
-                owner = await runtime.ports.store.get(self._keys.owner(f"{RELAY}/{self._topic}", partition))
+                owner = await self._store.get(self._keys.owner(f"{RELAY}/{self._topic}", partition))
                 for member in members.members:
                     if owner is not None and member.id.encode() == owner.value:
                         channel = runtime.channels[member.address]

@@ -11,6 +11,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 from uuid import UUID
@@ -104,8 +105,6 @@ class Registry:
             InvalidConfiguration: there is no such subject, or the registry refuses the schema.
             Unavailable: anything else, even a wrong URL or password. The event is not to blame for it.
         """
-        from http.client import HTTPConnection, HTTPException, HTTPSConnection
-
         connect = HTTPSConnection if self._url.scheme == "https" else HTTPConnection
         method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
         try:

@@ -8,8 +8,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from safeguards import switch_off
+from simulation.topics.virtual import entries, on_cluster
 
-from coterie import App, Sliding, StrongMap, Transaction, Tumbling, Unavailable
+from coterie import App, Sliding, Transaction, Tumbling, Unavailable
+from coterie.testing import Cluster
 from coterie.testing.simulation import World, universe
 
 
@@ -45,10 +47,6 @@ async def click(user: str, *seconds: float, then_wait_s: float = 3) -> None:
     await asyncio.sleep(then_wait_s)
 
 
-async def keys(table: StrongMap[Any]) -> list[str]:
-    return [item.key async for item in table.scan()]
-
-
 async def dead_letters() -> list[str]:
     errors = []
     with suppress(TimeoutError):
@@ -58,8 +56,8 @@ async def dead_letters() -> list[str]:
     return errors
 
 
-@simulated
-async def test_the_last_window_closes_and_all_state_expires(world: World) -> None:
+@on_cluster(app)
+async def test_the_last_window_closes_and_all_state_expires(cluster: Cluster) -> None:
     key = window.key("ada", NOON)
     await click("ada", 0, 1)
     assert (await counts.get(key), await calls.get(key), await recent.get("ada")) == (2, None, 2)
@@ -70,8 +68,9 @@ async def test_the_last_window_closes_and_all_state_expires(world: World) -> Non
     assert await counts.get(key) == 2
     await asyncio.sleep(20)
     assert await calls.get(key) == [2]
+    stored = await entries(cluster.nodes[0].runtime.ports.store, app)
+    assert not [each.key for each in stored if "ada" in each.key and "calls" not in each.key]
     for view in (tumbling, sliding):
-        assert await keys(view.tables.cells) == await keys(view.tables.timers) == await keys(counts) == []
         status = await view.status()
         assert (status.live_version, status.ready, status.lag) == (1, True, 0)
 

@@ -57,6 +57,8 @@ class Coordinator:
 
     def __init__(self, runtime: Runtime, view: View) -> None:
         self._runtime = runtime
+        self._store = runtime.ports.store
+        self._clock = runtime.ports.clock
         self._keys = Keys(runtime.app.name)
         self._view = view
         self._tables = view.tables
@@ -95,7 +97,7 @@ class Coordinator:
     async def _behind(self, name: str, end: int) -> int:
         """Return about how many events before the offset `end` are still to be applied; 0 only for none."""
         subscription, partition = self._partitions[name]
-        entry = await self._runtime.ports.store.get(self._keys.cursor(subscription.name, partition))
+        entry = await self._store.get(self._keys.cursor(subscription.name, partition))
         start = 0 if entry is None else read_cursor(entry.value).committed
         return await subscription.topic.binding().count(partition, start, end)
 
@@ -196,8 +198,7 @@ class Coordinator:
 
     async def _watermark(self, window: Window, due: float) -> float:
         """Return the watermark, or any time before `due` if it has not reached that."""
-        clock = self._runtime.ports.clock
-        now, partitions = clock.monotonic(), {}
+        now, partitions = self._clock.monotonic(), {}
         for name, position in (await self._positions(self._view.version)).items():
             if name not in self._moved or self._moved[name][0] != position.offset:
                 self._moved[name] = position.offset, now
@@ -207,7 +208,7 @@ class Coordinator:
         for name, each in partitions.items():
             if each.silent_s > window.idle_s and await self._has_backlog(name):
                 partitions[name] = Activity(each.newest, 0.0)
-        return min(window.watermark(partitions.values()), clock.time() - window.late_s)
+        return min(window.watermark(partitions.values()), self._clock.time() - window.late_s)
 
     async def _has_backlog(self, name: str) -> bool:
         """Return whether events wait in a partition or its outbox: then it is stalled, and not idle."""
@@ -216,7 +217,7 @@ class Coordinator:
             subscription.topic.binding(),
             self._keys.outbox(subscription.topic.name, partition),
         )
-        if (await self._runtime.ports.store.scan(outbox, limit=1)).entries:
+        if (await self._store.scan(outbox, limit=1)).entries:
             return True
         return await self._behind(name, (await publisher.log.bounds(publisher.name, partition)).next) > 0
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
+from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument, Outcome
 from ...kernel import StepRecord
 from ...ports.codec import Codec
-from ...ports.wire import Failure
 from .body import PlayedBody, Returned, Stuck
 from .payloads import Seals
 from .records import UNDO, Head, number_of, read_detail
@@ -17,7 +17,6 @@ from .steps import ContinueCall, Coro, GatherCall, SleepCall, StepCall, WaitCall
 
 __all__ = [
     "Continued",
-    "Errors",
     "JournalOver",
     "Left",
     "Lost",
@@ -49,21 +48,15 @@ class Continued(Exception):
         self.call: ContinueCall = call
 
 
-class Errors(Protocol):
-    """How the app declares errors."""
-
-    def find(self, error: BaseException) -> object: ...
-    def to_failure(self, error: BaseException) -> Failure: ...
-    def from_failure(self, failure: Failure) -> Exception: ...
-
-
 class Player:
     """Feeds a body the recorded results of its calls. A subclass executes the calls without a record.
 
     If `undoing`, the replay only serves to find the steps to undo, and stops where the journal ends.
     """
 
-    def __init__(self, node: str, errors: Errors, head: Head, seals: Seals, *, undoing: bool = False) -> None:
+    def __init__(
+        self, node: str, errors: ErrorRegistry, head: Head, seals: Seals, *, undoing: bool = False
+    ) -> None:
         self.head: Head = head
         self.done: list[StepCall] = []
         """The steps to undo so far."""

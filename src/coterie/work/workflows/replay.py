@@ -8,11 +8,12 @@ from typing import Any
 
 import msgspec
 
+from ...calls.services import ErrorRegistry
 from ...errors import InvalidArgument
 from ...kernel import StepRecord
 from .body import PlayedBody, Stuck
 from .payloads import Seals
-from .player import Continued, Errors, JournalOver, Player
+from .player import Continued, JournalOver, Player
 from .records import UNDO, Head, Status, number_of
 from .steps import Body, SleepCall, StepCall, WaitCall
 from .workflow import Workflow
@@ -34,7 +35,7 @@ class Replayed(msgspec.Struct):
 class _Replay(Player):
     """Gives a body what was recorded, and notes where the records end. Sleeps last until `now`."""
 
-    def __init__(self, errors: Errors, head: Head, seals: Seals, now: float) -> None:
+    def __init__(self, errors: ErrorRegistry, head: Head, seals: Seals, now: float) -> None:
         super().__init__("replay", errors, head, seals)
         self.open: list[StepCall | SleepCall | WaitCall] = []
         self._now = now
@@ -51,7 +52,7 @@ class _Replay(Player):
 
 async def replay(
     workflows: Mapping[str, Workflow[..., Any]],
-    errors: Errors,
+    errors: ErrorRegistry,
     head: Head,
     records: Mapping[str, StepRecord],
     seals: Seals,

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from ...calls.resilience.stepping import within
+from ...calls.services import ErrorRegistry, ServiceBlock
 from ...errors import (
     Cancelled,
     Conflict,
@@ -35,7 +36,6 @@ from .definition import WorkflowDefinition
 from .keys import Keys, joined
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
-from .player import Errors
 from .queries import Query
 from .queues import Queue
 from .records import (
@@ -81,7 +81,7 @@ class Runs:
         """The names of the signals of the app."""
         self.queries: Collection[str] = runtime.app.declared(Query)
         self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
-        self.errors: Errors = cast("Any", runtime.app).errors
+        self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
         self.retention: Retention = Retention(ports.store, runtime.config.runs_s)
         self.operations: Operations = runtime.operations
         self.runtime: Runtime = runtime
