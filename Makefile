@@ -88,7 +88,7 @@ PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
 test: check ## The checks, every block in virtual time and on SQLite and PostgreSQL, the examples and the docs
 	$(PYTEST) -m 'not engines and not integrations' $(ARGS)
 
-test-engines: $(ENGINES) ## All other engines, partitions, the browser, long universes, every Python
+test-engines: $(ENGINES) $(PYTHONS) ## All other engines, partitions, the browser, long universes, every Python
 	$(PYTEST) -m 'engines and not integrations' $(ARGS)
 
 test-integrations: $(ENGINES) ## Heavy foreign systems; run by hand

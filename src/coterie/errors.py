@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
+from difflib import get_close_matches
 from typing import ClassVar
 
 __all__ = [
@@ -285,6 +286,4 @@ class RemoteError(CoterieError):
 
 def most_similar(name: str, known: Iterable[str]) -> str | None:
     """Return the one of `known` that a person may have meant by `name`, or None: for "did you mean ...?"."""
-    from difflib import get_close_matches  # Only a mistake loads it.
-
     return next(iter(get_close_matches(name, list(known), n=1)), None)

@@ -45,3 +45,21 @@ def test_every_public_name_is_in_the_api_reference() -> None:
     pages = "".join(page.read_text() for page in (ROOT / "docs" / "api").glob("*.md"))
     listed = {*re.findall(r"^::: .*\.(\w+)$", pages, re.MULTILINE), *coterie.errors.__all__}
     assert not set(coterie.__all__) - listed
+
+
+def test_the_maps_of_the_sources_name_files_that_exist() -> None:
+    text = (ROOT / "ARCHITECTURE.md").read_text() + (ROOT / "docs/internals.md").read_text()
+    files = [f"/{path.relative_to(ROOT)}" for top in ("src", "tests") for path in (ROOT / top).rglob("*.py")]
+    named = re.findall(r"`([\w/]+\.py)`", text)
+    assert len(named) > 50
+    assert not [name for name in named if not any(file.endswith(f"/{name}") for file in files)]
+
+
+def test_promises_name_tests_that_exist() -> None:
+    promises = (ROOT / "docs/promises.md").read_text()
+    places = re.findall(r"`(tests/[\w/.*]+)", promises)
+    sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
+    known = {*re.findall(r"def (test_\w+)", sources), *(path.stem for path in (ROOT / "tests").rglob("*.py"))}
+    assert len(places) > 100
+    assert not [place for place in places if not any(ROOT.glob(place))]
+    assert not set(re.findall(r"\b(test_\w+)\b(?![*.]{2}|\*)", promises)) - known

@@ -132,6 +132,25 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
 
 
+def test_only_what_needs_an_extra_is_imported_late() -> None:
+    needs_an_extra = re.compile(r"pki|certificates|oidc|otel|otlp|prometheus|" + "|".join(EXTRAS))
+    late = [
+        f"{name}:{node.lineno}"
+        for name, tree in trees().items()
+        for block in ast.walk(tree)
+        if isinstance(block, ast.FunctionDef | ast.AsyncFunctionDef)
+        or (isinstance(block, ast.If) and "TYPE_CHECKING" in ast.unparse(block.test))
+        for node in ast.walk(block)
+        if isinstance(node, ast.Import | ast.ImportFrom) and not needs_an_extra.search(ast.unparse(node))
+    ]
+    assert not [place for place in late if not place.startswith("__main__.py")]  # It catches Ctrl-C first.
+
+
+def test_no_mutant_patches_source_text() -> None:
+    reads_source = "get" + "source"
+    assert not [path.name for path in (ROOT / "tests").rglob("*.py") if reads_source in path.read_text()]
+
+
 def test_a_decision_does_no_io() -> None:
     machines = {
         name: TEXTS[name]

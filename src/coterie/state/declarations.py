@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_function, checked_name
@@ -31,13 +31,6 @@ class _MapName:
 
     def __init__(self, name: str) -> None:
         self.name = name
-
-
-def _no_splits(what: str) -> InvalidConfiguration:
-    return InvalidConfiguration(
-        f"{what} cannot be used, because splits were removed",
-        hint="keep all strong maps in one database; topics and actors still shard",
-    )
 
 
 class StateDeclarations(Declarations):
@@ -86,7 +79,6 @@ class StateDeclarations(Declarations):
         write: Who | None = None,
         encrypt: EncryptionKeys | None = None,
         per_tenant: bool = False,
-        split: object = None,
     ) -> StrongMap[Any] | MergedMap[Any]:
         """Declare a map of values of type `tp`.
 
@@ -97,8 +89,6 @@ class StateDeclarations(Declarations):
         on an engine that gives less. `read` and `write` say which principals the app's code may do that for.
         With `encrypt`, values are stored encrypted. With `per_tenant`, each tenant has its own entries.
         """
-        if split is not None:
-            raise _no_splits(f"split= of the map {name!r}")
         self.restrict("read", name, read)
         self.restrict("write", name, write)
         self.declare("map", _MapName(checked_name("a map", name)))
@@ -118,10 +108,6 @@ class StateDeclarations(Declarations):
         return self.declare(
             "map", StrongMap(name, tp, durability=durability, encrypt=encrypt, per_tenant=per_tenant)
         )
-
-    def split(self, name: str, *, until: str = "") -> NoReturn:
-        """Raise `InvalidConfiguration`: splits were removed."""
-        raise _no_splits(f"app.split({name!r})")
 
     def counter(
         self,

@@ -92,7 +92,7 @@ class Limits:
 async def test_a_start_without_the_engine_keeps_the_configuration_and_defers_the_rest(site: Site) -> None:
     program, handled = App("shop"), list[str]()
     program.map("seen", Counter, consistency="eventual")
-    orders = program.map("orders", int, split=program.split("customers"))
+    orders = program.map("orders", int)
     limits, events = program.config(Limits), program.topic("events", str, partitions=1)
 
     @events.subscribe(group="note")

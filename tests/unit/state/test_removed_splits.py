@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from coterie import App
 from coterie.errors import InvalidConfiguration
 from coterie.kernel import NodeConfig
 
@@ -29,12 +28,3 @@ def test_a_store_of_several_databases_is_refused(store: str) -> None:
 def test_one_database_may_have_several_servers_and_options() -> None:
     url = "postgres://a:5432,b:5432/shop?sslmode=require&application_name=shop"
     assert NodeConfig(store=url).store == url
-
-
-def test_a_program_that_declares_a_split_is_refused() -> None:
-    app = App("shop")
-    with pytest.raises(InvalidConfiguration, match="splits were removed") as caught:
-        app.map("orders", str, split="customers")  # type: ignore[call-overload]
-    assert INSTEAD in caught.value.hint
-    with pytest.raises(InvalidConfiguration, match="splits were removed"):
-        app.split("customers", until="/")
