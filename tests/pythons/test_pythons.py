@@ -36,6 +36,8 @@ def run_tests(version: str, folder: Path, *tests: str) -> None:
 def test_the_readme(version: str, tmp_path: Path) -> None:
     programs = "tests/docs/test_examples.py::test_examples_run[README.md]"
     run_tests(version, tmp_path, programs, "tests/integration/test_readme.py")
+    main_job = run(version, str(ROOT / "examples" / "main_job.py"), "--orders", "300", folder=tmp_path)
+    assert "The books balance." in main_job
 
 
 @pytest.mark.parametrize("version", VERSIONS)

@@ -47,6 +47,8 @@ class Delivery(msgspec.Struct, frozen=True):
     partition: int
     events: Sequence[Stored]
     attempt: int
+    node: str
+    """The id of the node that runs the handler."""
 
 
 class Handler:
@@ -93,7 +95,7 @@ class Handler:
 
     def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
         """Return the operation that observers see for one call of the handler."""
-        delivery = Delivery(self.subscription, partition, events, attempt)
+        delivery = Delivery(self.subscription, partition, events, attempt, self._runtime.id)
         return self._runtime.operations.begin("handle", self.subscription.name, delivery)
 
     def enter(self, partition: int, execution: EventExecution, attempt: int, span: Span | None = None) -> Any:
@@ -172,7 +174,7 @@ class Handler:
         if (size := len(encode(letter))) > _MAX_LETTER_BYTES:  # Only other programs write such events.
             letter = Record(b"", "", (*facts.items(), (OMITTED, f"{size} bytes")))
         put, target = publisher.stage(letter)
-        delivery = Delivery(subscription, partition, (event,), attempt)
+        delivery = Delivery(subscription, partition, (event,), attempt, self._runtime.id)
         with self._runtime.operations.begin("dead_letter", subscription.name, delivery):
             await commit(put)
         publisher.wake(target)

@@ -65,7 +65,7 @@ class EventLedger(MemoryWatch):
         self.ids: set[tuple[str, str]] = set()
         """The topics and ids of all events that have been in an outbox."""
         self._owners: dict[str, str] = {}
-        self._markers: dict[str, tuple[str, str, Delivery]] = {}
+        self._markers: dict[str, tuple[str, Delivery]] = {}
 
     def observer(self, host: str) -> Observer:
         """Return what reports the operations of `host`."""
@@ -79,7 +79,7 @@ class EventLedger(MemoryWatch):
     def mark(self, txn: Any, host: str, delivery: Delivery) -> None:
         """Add a marker to the transaction of a handler."""
         key = f"{self.prefix}marker/{len(self._markers)}"
-        self._markers[key] = host, delivery.subscription.topic.binding()._runtime.id, delivery  # noqa: SLF001
+        self._markers[key] = host, delivery
         txn.draft.put(key, b"")
 
     def offer(self, batch: Batch) -> None:
@@ -111,12 +111,12 @@ class EventLedger(MemoryWatch):
             self._effect("engine", "dead-letter", name, int(letter["partition"]), [int(letter["offset"])])
         return published
 
-    def _committed(self, host: str, member: str, delivery: Delivery) -> None:
+    def _committed(self, host: str, delivery: Delivery) -> None:
         subscription, partition = delivery.subscription, delivery.partition
         effect = self._effect(host, "commit", subscription.name, partition, _offsets(delivery))
         owner = self._owners.get(self.keys.owner(subscription.name, partition))
         # Without an order, other nodes may work for the owner.
-        if not owner or (subscription.ordered and owner != member):
+        if not owner or (subscription.ordered and owner != delivery.node):
             self.zombies.append(effect)
 
     def _effect(self, host: str, f: str, name: str, partition: int, offsets: list[int]) -> Handled:
