@@ -17,11 +17,10 @@ from process_harness import Coterie, command
 from real_engines import ENGINES, engine_url
 
 from coterie import CoterieError, Outcome
-from coterie.gateway.admin.actors import reminders
-from coterie.kernel import Runtime, read_all
+from coterie.gateway.admin.actors import actors, reminders
+from coterie.kernel import Runtime
 from coterie.testing.lab.network import CLEAR, Conditions
 from coterie.testing.lab.proxy import Link, Proxy
-from coterie.work.actors import ActorSpec
 
 PROGRAM = str(Path(__file__).with_name("diary.py"))
 KEYS = [f"k{n}" for n in range(12)]
@@ -62,9 +61,9 @@ class Writers:
     async def served_by(self, nodes: int) -> None:
         """Wait until so many nodes share all partitions, and every actor has taken another message."""
         while True:
-            owners = await read_all(self.runtime.ports.store, app.declared(ActorSpec)["Diary"].keys.owners)
-            shares = Counter(each.value for each in owners)
-            if (len(owners), len(shares)) == (64, nodes) and min(shares.values()) == 64 // nodes:
+            [diaries] = (await actors(self.runtime)).types
+            shares = [node.partitions for node in diaries.nodes]
+            if (sum(shares), len(shares)) == (64, nodes) and min(shares) == 64 // nodes:
                 break
             await asyncio.sleep(0.2)
         before = self.lengths.copy()

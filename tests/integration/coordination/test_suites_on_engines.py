@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
+from inspect import unwrap
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ from coterie.testing.conformance.store.fixture import view
 
 pytestmark = pytest.mark.servers
 
-SCENARIOS: list[Callable[[Place], Awaitable[None]]] = [
+SCENARIOS: list[Callable[..., object]] = [
     locks.test_tokens_rise_with_each_holder,
     locks.test_many_nodes_take_turns_in_the_order_of_asking,
     locks.test_a_newcomer_does_not_overtake_who_waits,
@@ -34,10 +35,10 @@ SCENARIOS: list[Callable[[Place], Awaitable[None]]] = [
     locks.test_a_lost_answer_leaves_no_ghost_in_the_queue,
     locks.test_a_commit_that_arrives_late_takes_no_lock,
     locks.test_readers_share_and_writers_do_not,
-    partial(locks.test_a_semaphore_lets_so_many_in, places=3),
+    partial(unwrap(locks.test_a_semaphore_lets_so_many_in), places=3),
     elections.test_everybody_may_look_up_who_leads,
     elections.test_a_watch_tells_each_change_of_the_leader,
-    partial(others.test_no_number_is_handed_out_twice, block=7),
+    partial(unwrap(others.test_no_number_is_handed_out_twice), block=7),
     others.test_with_blocks_of_one_later_numbers_are_greater,
     others.test_all_go_on_when_the_last_one_comes,
     others.test_who_gives_up_is_not_counted,
@@ -59,7 +60,7 @@ async def test_the_scenarios_of_the_unit_tests(name: str, tmp_path: Path) -> Non
             for scenario in SCENARIOS:
                 place = Place(engine.store)
                 try:
-                    await scenario(place)
+                    await unwrap(scenario)(place)
                 except BaseException as error:
                     error.add_note(f"on {name}: {scenario}")
                     raise

@@ -24,11 +24,11 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-import leader_mutants
+from safeguards import switch_off
 
-from coterie import App
+from coterie import App, Lease
 from coterie.ports.context import current
-from coterie.state.coordination import Election, Lease
+from coterie.state.coordination import Election
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -228,17 +228,28 @@ async def _until(condition: Callable[[], Any]) -> None:
         raise Violation("for two minutes nobody led", promise="there is a leader") from None
 
 
-SCENARIOS: dict[str, Callable[[World], Any]] = {
-    scenario.__name__: scenario for scenario in (failover, under_faults, in_turn, done_once)
+MUTANTS: dict[str, Callable[[World], Any]] = {
+    "locks: telling the holder of a loss": under_faults,
+    "lease expiry": under_faults,
+    "locks: doubting a lease in time": under_faults,
+    "locks: one holder": failover,
+    "leaders: a token for each term": under_faults,
+    "locks: fencing": under_faults,
+    "locks: order of asking": in_turn,
+    "locks: keeping one's place": in_turn,
+    "locks: no overtaking": in_turn,
+    "locks: watching who is ahead": failover,
+    "leaders: staying in office": done_once,
+    "leaders: standing again": failover,
 }
+"""By safeguard, the scenario that shows its loss."""
 
 
 def mutated(name: str) -> Callable[[World], Any]:
     """Return the scenario that shows a mutant, with that mutant at work."""
-    mutate, scenario = leader_mutants.MUTANTS[name]
 
     async def play(world: World) -> Any:
-        mutate()
-        return await SCENARIOS[scenario](world)
+        switch_off(name)
+        return await MUTANTS[name](world)
 
     return play

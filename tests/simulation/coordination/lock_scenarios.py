@@ -19,11 +19,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from safeguards import switch_off
+
 from coterie import App, CoterieError
-from coterie.kernel import StoreLease
-from coterie.ports.store import Check, Commit
-from coterie.state.coordination import Lease, Lock, queueing
-from coterie.state.coordination.lock_machine import Granted, Removed, Waiting
+from coterie.state.coordination import Lock
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
@@ -181,103 +180,24 @@ async def calm(world: World) -> dict[str, Any]:
 # One safeguard is taken away by each of these.
 
 
-def no_fence() -> None:
-    """Writes demand nothing."""
-    Lease.checks = property(lambda self: ())  # type: ignore[assignment,method-assign]
-    Lease.fences = property(lambda self: ())  # type: ignore[assignment,method-assign]
-
-
-def fence_alone() -> None:
-    """A write demands that no later token was seen, but not that its own lease is still there."""
-    Lease.checks = property(lambda self: ())  # type: ignore[assignment,method-assign]
-
-
-def tokens_stand_still() -> None:
-    """Each acquisition has the same token."""
-    fence_alone()
-    before = Lease.__init__
-
-    def begin(self: Lease, name: str, node_lease: Any, key: str, token: int, **others: Any) -> None:
-        before(self, name, node_lease, key, 1, **others)
-
-    Lease.__init__ = begin  # type: ignore[method-assign,assignment]
-
-
-def believes_for_ever() -> None:
-    """A holder relies on its lease whatever its own clock says."""
-    StoreLease.valid_for_s = property(lambda _: 1e6)  # type: ignore[assignment,method-assign]
-
-
-def believes_too_long() -> None:
-    """A holder relies on its lease for twice its time."""
-
-    def valid_for_s(self: StoreLease) -> float:
-        return max(0.0, self.renewed_at + 2 * self.ttl_s - self._clock.boottime())
-
-    StoreLease.valid_for_s = property(valid_for_s)  # type: ignore[assignment,method-assign]
-
-
-def place_not_kept() -> None:
-    """Whoever is woken and does not hold queues again, at the end."""
-    wait_change, attempt = queueing.Queues._wait_change, queueing.Queues._attempt
-
-    async def once(self: Any, spec: Any, ahead: str | None, id_: str) -> None:
-        await wait_change(self, spec, ahead, id_)
-        raise ConnectionResetError
-
-    async def attempt_once(self: Any, spec: Any, owner: str) -> Lease | None:
-        try:
-            return await attempt(self, spec, owner)
-        except ConnectionResetError:  # Its entry is deleted, as after any error.
-            return None
-
-    queueing.Queues._wait_change = once  # type: ignore[method-assign]
-    queueing.Queues._attempt = attempt_once  # type: ignore[method-assign]
-
-
-def two_at_once() -> None:
-    """The second in the queue holds as well."""
-    correct = queueing.decide
-
-    def decide(queue: Any, id_: str) -> Granted | Waiting | Removed:
-        ordered = sorted(queue, key=lambda each: each.version)
-        return Granted(0) if id_ in {each.id for each in ordered[:2]} else correct(ordered, id_)
-
-    queueing.decide = decide
-
-
-def tail_unchecked() -> None:
-    """The tail is deleted although somebody is behind, so that a newcomer thinks that the lock is free."""
-
-    async def leave_empty(self: Any, spec: Any, lease: Lease) -> bool:
-        tail = self._tail(spec)
-        await self.store.commit(Commit((), (lease.key, tail), (Check(lease.key, lease.token),)))
-        return True
-
-    queueing.Queues._leave_empty = leave_empty  # type: ignore[method-assign]
-
-
-MUTANTS: dict[str, tuple[Callable[[], None], Callable[[World], Any]]] = {
-    mutant.__name__: (mutant, scenario)
-    for mutant, scenario in (
-        (no_fence, under_faults),
-        (fence_alone, under_faults),
-        (tokens_stand_still, under_faults),
-        (believes_for_ever, under_faults),
-        (believes_too_long, under_faults),
-        (place_not_kept, calm),
-        (two_at_once, calm),
-        (tail_unchecked, calm),
-    )
+MUTANTS: dict[str, Callable[[World], Any]] = {
+    "locks: fencing": under_faults,
+    "locks: a write checks its lease": under_faults,
+    "locks: rising tokens": under_faults,
+    "lease expiry": under_faults,
+    "locks: doubting a lease in time": under_faults,
+    "locks: keeping one's place": calm,
+    "locks: one holder": calm,
+    "locks: no overtaking": calm,
 }
+"""By safeguard, the scenario that shows its loss."""
 
 
 def mutated(name: str) -> Callable[[World], Any]:
     """Return the scenario that shows a mutant, with that mutant at work."""
-    mutate, scenario = MUTANTS[name]
 
     async def play(world: World) -> Any:
-        mutate()
-        return await scenario(world)
+        switch_off(name)
+        return await MUTANTS[name](world)
 
     return play

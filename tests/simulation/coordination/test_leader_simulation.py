@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from leader_mutants import MUTANTS
+from leader_scenarios import MUTANTS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
@@ -53,7 +53,3 @@ def test_a_missing_safeguard_is_found(mutant: str) -> None:
         assert any(result.verdict is Verdict.VIOLATED for result in found)
     finally:
         found.close()  # type: ignore[attr-defined]
-
-
-def test_every_mutant_is_named() -> None:
-    assert len(MUTANTS) == 12

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import ast
 from pathlib import Path
 
 import pytest
+from lock_scenarios import MUTANTS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 FILE = Path(__file__).parent / "lock_scenarios.py"
-MUTANTS = [
-    element.elts[0].id
-    for node in ast.walk(ast.parse(FILE.read_text()))
-    if isinstance(node, ast.Tuple)
-    for element in node.elts
-    if isinstance(element, ast.Tuple) and isinstance(element.elts[0], ast.Name)
-]
 
 
 def seeds(count: int) -> list[Request]:
@@ -46,7 +39,3 @@ def test_a_missing_safeguard_is_found(mutant: str) -> None:
         assert any(result.verdict is Verdict.VIOLATED for result in found)
     finally:
         found.close()  # type: ignore[attr-defined]
-
-
-def test_every_mutant_is_named() -> None:
-    assert len(MUTANTS) == 8

@@ -1,19 +1,27 @@
-"""Nodes that share one store, each with a binding of its own."""
+"""Nodes of one app on any Store. Each has a clock and a link to the Store that a test can tamper with."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import wraps
 from typing import Any
 
+from simulation.topics.virtual import virtual
+
+from coterie import App
+from coterie.engines.memory.network import MemoryNetwork
 from coterie.errors import Outcome, Unavailable
-from coterie.ports.bindings import Bindings
-from coterie.ports.context import CURRENT, Call
-from coterie.ports.store import Store
+from coterie.gateway.admin.locks import Locks, locks
+from coterie.node import Node, NodeConfig, Ports, open_engine
+from coterie.ports.store import Entry, Store
 from coterie.ports.system import SystemClock, SystemEntropy
-from coterie.state.coordination import Coordination
-from coterie.state.strong import MapBinding, StrongMap
+from coterie.testing import Cluster
+
+app = App("app")
+numbers = app.map("numbers", int)
 
 LEASE_S = 1.0
 
@@ -38,6 +46,10 @@ class Flaky:
         self.store = store
         self.guarantees = store.guarantees
         self.calls: list[str] = []
+        """The names of the methods that were called, but for the renewals of leases."""
+        self.written: set[str] = set()
+        self.stalled: set[str] = set()
+        """Calls of these methods wait until they are taken out again."""
         self.cut = False
         self.mute = False
         """Commits are applied, and nobody is told."""
@@ -47,7 +59,11 @@ class Flaky:
 
     def __getattr__(self, name: str) -> Any:
         async def call(*args: Any, **kwargs: Any) -> Any:
-            self.calls.append(name)
+            if name != "renew":
+                self.calls.append(name)
+            if name == "commit":
+                self.written.update(put.key for put in args[0].puts)
+            await until(lambda: name not in self.stalled)
             if self.cut:
                 raise Unavailable("cut off", outcome=Outcome.NOT_APPLIED)
             if name == "commit" and self.delay:
@@ -72,52 +88,84 @@ class Place:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.numbers = StrongMap("numbers", int)
-        self.nodes: list[Coordination] = []
         self.clocks: dict[str, SkewedClock] = {}
         self.flaky: dict[str, Flaky] = {}
+        self._nodes: dict[str, Node] = {}
+        self._network = MemoryNetwork()
 
-    def node(self, name: str = "a", **config: Any) -> Call:
-        """Start a node; the call is the context in which its handles work."""
-        clock = self.clocks[name] = SkewedClock()
-        store: Any = Flaky(self.store)
-        self.flaky[name] = store
-        binding = Coordination(
-            store,
-            "app",
-            clock=clock,
-            entropy=SystemEntropy(),
-            node=name,
-            **{"lease_s": LEASE_S, **config},
-        )
-        self.nodes.append(binding)
-        numbers = MapBinding(self.numbers, self.store, "app/map/numbers/", SystemEntropy())
-        return Call(name, Bindings({Coordination: binding, (MapBinding, self.numbers): numbers}))
+    async def node(self, name: str = "a", *, lease_s: float = LEASE_S) -> Node:
+        """Return the node with this name; start it if there is none."""
+        if name not in self._nodes:
+            clock, flaky = self.clocks[name], self.flaky[name] = SkewedClock(), Flaky(self.store)
+            store: Any = flaky
+            wire = self._network.wire(name)
+            ports = Ports(clock=clock, entropy=SystemEntropy(), store=store, log=None, wire=wire, engines=())
+            config = NodeConfig(name=name, listen="memory:0", http="off", lease_s=lease_s)
+            node = self._nodes[name] = Node(app, config, ports=ports)
+            await asyncio.create_task(node.start())  # In a task, since it makes its own node the current one.
+            flaky.calls.clear()
+            flaky.written.clear()
+        return self._nodes[name]
+
+    async def operator(self) -> Any:
+        """Return what an operator's command takes as its first argument."""
+        return (await self.node("operator", lease_s=60.0)).runtime
+
+    async def locks(self) -> Locks:
+        """Return what `coterie locks` shows."""
+        return await locks(await self.operator())
+
+    async def until_queued(self, count: int) -> None:
+        """Return when so many requests hold locks or wait for them."""
+
+        async def queued() -> bool:
+            return sum(len(each.holders + each.waiters) for each in (await self.locks()).locks) == count
+
+        await until(queued)
+
+    async def left_behind(self) -> list[Entry]:
+        """Return the entries that the nodes have written since their start, and that are still there."""
+        written = {key for flaky in self.flaky.values() for key in flaky.written}
+        return [entry for entry in (await self.store.scan("app/")).entries if entry.key in written]
 
     async def close(self) -> None:
-        for node in self.nodes:
+        for flaky in self.flaky.values():
+            flaky.cut = False
+        for node in self._nodes.values():
             await node.close()
 
-    async def keys(self, prefix: str = "app/lock/") -> list[str]:
-        return [entry.key for entry in (await self.store.scan(prefix)).entries]
+
+def in_memory(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run a test in virtual time, and give it a `place` on the memory engine. `inspect.unwrap` undoes it."""
+
+    @wraps(test)
+    async def placed(**fixtures: Any) -> None:
+        engine = await open_engine("memory:", clock=SystemClock(), entropy=SystemEntropy())
+        place = Place(engine.store)
+        try:
+            await test(place, **fixtures)
+        finally:
+            await place.close()
+            await engine.close()
+
+    _, *others = inspect.signature(test).parameters.values()
+    placed.__signature__ = inspect.Signature(others)  # type: ignore[attr-defined]
+    return virtual(placed)
 
 
 @asynccontextmanager
-async def on(call: Call) -> AsyncIterator[Coordination]:
+async def on(node: Node) -> AsyncIterator[Node]:
     """Run the body as code of that node."""
-    token = CURRENT.set(call)
-    try:
-        yield call.bindings[Coordination]
-    finally:
-        CURRENT.reset(token)
+    with Cluster.on(node):
+        yield node
 
 
-def start(call: Call, main: Callable[[], Awaitable[Any]], name: str | None = None) -> asyncio.Task[Any]:
+def start(node: Node, main: Callable[[], Awaitable[Any]], name: str | None = None) -> asyncio.Task[Any]:
     """Run `main` as a task of that node."""
 
     async def run() -> Any:
-        CURRENT.set(call)
-        return await main()
+        with Cluster.on(node):
+            return await main()
 
     return asyncio.create_task(run(), name=name)
 

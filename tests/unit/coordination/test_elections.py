@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from coordination_place import Place, on, start, until
+from coordination_place import Place, app, in_memory, on, start, until
+from simulation.topics.virtual import virtual
 
-from coterie import App
+from coterie import App, Lease
 from coterie.errors import InvalidConfiguration
-from coterie.state.coordination import Election, Leader, Lease
+from coterie.ports.context import current
 from coterie.testing import Cluster
 
-election = Election("boss")
+election = app.election("boss")
 
 
+@in_memory
 async def test_everybody_may_look_up_who_leads(place: Place) -> None:
-    a, b = place.node("a"), place.node("b")
+    a, b = await place.node("a"), await place.node("b")
     async with on(b):
         assert await election.leader() is None
         async with on(a):
             lease = await election.acquire()
         leader = await election.leader()
-        assert isinstance(leader, Leader)
+        assert leader is not None
         assert (leader.node, leader.token) == ("a", lease.token)
         second = start(b, election.acquire)
         await until(lambda: candidates(2))
@@ -35,8 +37,9 @@ async def candidates(count: int) -> bool:
     return len(await election.candidates()) == count
 
 
+@in_memory
 async def test_a_watch_tells_each_change_of_the_leader(place: Place) -> None:
-    a, b = place.node("a"), place.node("b")
+    a, b = await place.node("a"), await place.node("b")
     seen: list[str] = []
 
     async def watch() -> None:
@@ -45,8 +48,8 @@ async def test_a_watch_tells_each_change_of_the_leader(place: Place) -> None:
 
     watching = start(b, watch)
     await until(lambda: seen == [""])
-    for name, call in (("a", a), ("b", b)):
-        async with on(call), election:
+    for name, node in (("a", a), ("b", b)):
+        async with on(node), election:
             await until(lambda name=name: seen[-1] == name)
         await until(lambda: seen[-1] == "")
     assert seen == ["", "a", "", "b", ""]
@@ -56,8 +59,6 @@ async def test_a_watch_tells_each_change_of_the_leader(place: Place) -> None:
 def duty(app: App, log: list[str], name: str = "boss") -> None:
     @app.leader(name)
     async def lead(lease: Lease) -> None:
-        from coterie.ports.context import current
-
         node = current().node
         log.append(f"+{node}")
         try:
@@ -66,6 +67,7 @@ def duty(app: App, log: list[str], name: str = "boss") -> None:
             log.append(f"-{node}")
 
 
+@virtual
 async def test_a_leader_runs_on_one_node_and_moves_when_the_node_drains_or_dies() -> None:
     app, log = App("led"), []
     duty(app, log)
@@ -82,6 +84,7 @@ async def test_a_leader_runs_on_one_node_and_moves_when_the_node_drains_or_dies(
         assert len({line for line in log if line.startswith("+")}) == 3
 
 
+@virtual
 async def test_a_leader_that_returns_is_not_run_again() -> None:
     app, runs = App("led"), []
 
@@ -97,6 +100,7 @@ async def test_a_leader_that_returns_is_not_run_again() -> None:
         assert len(cluster.nodes) == 3
 
 
+@virtual
 async def test_a_leader_that_fails_lets_another_lead(caplog: pytest.LogCaptureFixture) -> None:
     app, runs = App("led"), []
 
@@ -118,6 +122,7 @@ def test_a_leader_is_declared_once() -> None:
         duty(app, [])
 
 
+@virtual
 async def test_a_leader_whose_function_is_hit_by_a_stray_cancellation_leads_again() -> None:
     app, runs = App("led"), []
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from coordination_place import Place, on, start, until
+from coordination_place import Place, app, in_memory, on, start, until
 
 from coterie.errors import InvalidArgument, NotFound
-from coterie.state.coordination import Lock
-from coterie.state.coordination.inspection import Queue, deadlocks, force_release, scan_queues
+from coterie.gateway.admin.locks import release_lock
+from coterie.state.coordination.inspection import Queue, deadlocks
 from coterie.state.coordination.lock_machine import Mode, Queued, Request
 
 
@@ -70,64 +70,63 @@ def test_a_deadlock_is_told_in_a_sentence() -> None:
     )
 
 
+@in_memory
 async def test_a_real_deadlock_is_seen_and_ends_by_the_deadline(place: Place) -> None:
-    a, b = place.node("a"), place.node("b")
+    a, b = await place.node("a"), await place.node("b")
     both = asyncio.Event()
 
     async def grab(first: str, second: str) -> None:
-        async with Lock(first):
+        async with app.lock(first):
             await both.wait()
-            async with Lock(second, wait_s=60):
+            async with app.lock(second, wait_s=60):
                 pass
 
     tasks = [
         start(a, lambda: grab("x", "y"), name="first"),
         start(b, lambda: grab("y", "x"), name="second"),
     ]
-    await until(lambda: entries(place, 2))
-    assert deadlocks(await scan_queues(place.store, "app")) == []
+    await place.until_queued(2)
+    assert (await place.locks()).deadlocks == []
     both.set()
 
     async def stuck() -> bool:
-        return bool(deadlocks(await scan_queues(place.store, "app")))
+        return bool((await place.locks()).deadlocks)
 
     await until(stuck)
-    (found,) = deadlocks(await scan_queues(place.store, "app"))
-    assert "first on a waits for the lock 'y', held by second on b" in str(found)
+    (found,) = (await place.locks()).deadlocks
+    assert "first on a waits for the lock 'y', held by second on b" in found
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def entries(place: Place, count: int) -> bool:
-    return sum(len(each.requests) for each in await scan_queues(place.store, "app")) == count
-
-
+@in_memory
 async def test_a_lock_is_taken_away_by_force(place: Place) -> None:
-    a, b = place.node("a"), place.node("b")
+    a, b = await place.node("a"), await place.node("b")
     async with on(a):
-        lease = await Lock("x/y").acquire()
-    waiting = start(b, Lock("x/y").acquire, name="waiter")
+        lease = await app.lock("x/y").acquire()
+    waiting = start(b, app.lock("x/y").acquire, name="waiter")
     await until(lambda: "watch" in place.flaky["b"].calls)
-    (found,) = await scan_queues(place.store, "app")
-    assert (found.kind, found.name, [each.request.node for each in found.holders]) == ("lock", "x/y", ["a"])
-    assert [each.request.task for each in found.ahead(found.requests[1])] == [found.requests[0].request.task]
-    (taken,) = await force_release(place.store, "app", "lock", "x/y")
-    assert taken.version == lease.token
+    (found,) = (await place.locks()).locks
+    assert (found.kind, found.name, [each.node for each in found.holders]) == ("lock", "x/y", ["a"])
+    assert [(each.task, each.waits_for) for each in found.waiters] == [("waiter", [lease.token])]
+    (taken,) = await release_lock(await place.operator(), "x/y")
+    assert taken.token == lease.token
     next_lease = await waiting
     await asyncio.wait_for(lease.wait_lost(), 300)
     assert "by force" in lease.reason
-    await force_release(place.store, "app", "lock", "x/y", next_lease.token)
+    await release_lock(await place.operator(), "x/y", token=next_lease.token)
     await asyncio.wait_for(next_lease.wait_lost(), 300)
 
 
+@in_memory
 async def test_only_what_is_there_can_be_taken(place: Place) -> None:
     with pytest.raises(NotFound, match="nobody holds the lock 'x'"):
-        await force_release(place.store, "app", "lock", "x")
+        await release_lock(await place.operator(), "x")
     with pytest.raises(InvalidArgument, match="a kind is one of"):
-        await force_release(place.store, "app", "look", "x")
-    async with on(place.node()), Lock("x"):
+        await release_lock(await place.operator(), "x", kind="look")
+    async with on(await place.node()), app.lock("x"):
         with pytest.raises(NotFound, match="there are: lock x"):
-            await force_release(place.store, "app", "lock", "y")
+            await release_lock(await place.operator(), "y")
         with pytest.raises(NotFound, match="token 99"):
-            await force_release(place.store, "app", "lock", "x", 99)
+            await release_lock(await place.operator(), "x", token=99)

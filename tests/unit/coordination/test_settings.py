@@ -10,13 +10,14 @@ from pathlib import Path
 import msgspec
 import pytest
 from coordination_place import until
+from simulation.topics.virtual import virtual
 
 from coterie import App
 from coterie.calls.services import Instance
 from coterie.errors import Conflict, InvalidArgument, InvalidConfiguration, NotFound, NotRunning
-from coterie.ports.context import CURRENT, current
+from coterie.ports.context import CURRENT
 from coterie.ports.store import Commit, Put
-from coterie.state.coordination import Coordination, Settings
+from coterie.state.coordination import Settings
 from coterie.testing import Cluster
 
 
@@ -36,6 +37,7 @@ def an_app(keep: int = 50) -> tuple[App, Settings[Limits]]:
     return app, app.config(Limits, validate=sensible, keep=keep)
 
 
+@virtual
 async def test_every_node_goes_by_what_one_sets() -> None:
     app, limits = an_app()
     async with Cluster(app, nodes=3) as cluster:
@@ -52,6 +54,7 @@ async def test_every_node_goes_by_what_one_sets() -> None:
         assert limits.current == Limits(5, 9), "a node that starts knows it from the first moment"
 
 
+@virtual
 async def test_what_is_not_valid_is_not_accepted() -> None:
     app, limits = an_app()
     async with Cluster(app, nodes=1):
@@ -63,6 +66,7 @@ async def test_what_is_not_valid_is_not_accepted() -> None:
         assert limits.current == Limits()
 
 
+@virtual
 async def test_history_rollback_and_races() -> None:
     app, limits = an_app(keep=3)
     async with Cluster(app, nodes=1):
@@ -82,6 +86,7 @@ async def test_history_rollback_and_races() -> None:
         assert (await limits.get()).value == Limits(18, 28)
 
 
+@virtual
 async def test_the_history_has_the_newest_also_where_more_were_kept_once() -> None:
     app, limits = an_app()
     async with Cluster(app, nodes=1):
@@ -91,16 +96,18 @@ async def test_the_history_has_the_newest_also_where_more_were_kept_once() -> No
         assert [each.number for each in await fewer.history()] == [6, 5]
 
 
+@virtual
 async def test_what_is_no_configuration_is_an_error_of_ours() -> None:
     app, limits = an_app()
-    async with Cluster(app, nodes=1):
-        store = current().bindings[Coordination].store
+    async with Cluster(app, nodes=1) as cluster:
+        store = cluster.nodes[0].runtime.ports.store
         await store.commit(Commit((Put("configured/config/Limits/newest", b"\xc1"),)))
         for call in (limits.get(), limits.history(), limits.set(Limits())):
             with pytest.raises(InvalidArgument, match="is not readable"):
                 await call
 
 
+@virtual
 async def test_a_watch_tells_what_the_node_goes_by() -> None:
     app, limits = an_app()
     seen: list[int] = []
@@ -118,11 +125,12 @@ async def test_a_watch_tells_what_the_node_goes_by() -> None:
         following.cancel()
 
 
+@virtual
 async def test_a_node_keeps_what_worked_when_it_cannot_use_the_newest() -> None:
     app, limits = an_app()
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1) as cluster:
         await limits.set(Limits(5, 9))
-        store = current().bindings[Coordination].store
+        store = cluster.nodes[0].runtime.ports.store
         record = msgspec.msgpack.encode(
             [2, msgspec.msgpack.encode({"per_second": 9, "burst": 1}), "x", 0.0, ""]
         )
@@ -152,6 +160,7 @@ def test_what_cannot_be_a_configuration_is_refused() -> None:
         _ = limits.current
 
 
+@virtual
 async def test_the_instances_of_a_service_are_followed() -> None:
     app = App("served")
 

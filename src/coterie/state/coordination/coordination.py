@@ -34,8 +34,7 @@ DEFAULT_WAIT_S = 30.0
 class Coordination:
     """What every handle of this block finds on the node that it is used on.
 
-    What a node held is free `lease_s` seconds after its death. At most `most_waiting` requests may be in the
-    queue of one lock.
+    What a node held is free `lease_s` seconds after its death.
     """
 
     def __init__(
@@ -47,7 +46,6 @@ class Coordination:
         entropy: Entropy,
         node: str,
         lease_s: float = 3.0,
-        most_waiting: int = 1000,
         operations: Operations | None = None,
         results: Payloads | None = None,
     ) -> None:
@@ -65,7 +63,6 @@ class Coordination:
             entropy=entropy,
             node=node,
             lease_s=lease_s,
-            most_waiting=most_waiting,
         )
         self.retention: Retention = Retention(store, JOURNAL_S)
         """Records what scheduled runs have changed, so that other nodes can resume them."""

@@ -28,6 +28,8 @@ from .node_lease import NodeLease, NodeLeases
 
 __all__ = ["QueueSpec", "Queues", "held"]
 
+MAX_WAITING = 1000
+"""How many requests may hold one lock and wait for it."""
 _log = logging.getLogger("coterie.coordination")
 _encode = msgspec.msgpack.Encoder().encode
 _PAGE = 10_000
@@ -83,7 +85,6 @@ class Queues:
         entropy: Entropy,
         node: str,
         lease_s: float,
-        most_waiting: int,
     ) -> None:
         self.store = store
         self.prefix = prefix
@@ -91,7 +92,6 @@ class Queues:
         self._clock = clock
         self._entropy = entropy
         self._node = node
-        self._most_waiting = most_waiting
         self._busy: Counter[str] = Counter()
         """By queue, how many requests this node has in it: a lock that the node itself wants is not free."""
 
@@ -222,7 +222,7 @@ class Queues:
 
     def _overloaded(self, spec: QueueSpec) -> Overloaded:
         return Overloaded(
-            f"more than {self._most_waiting} hold and wait for {spec}",
+            f"more than {MAX_WAITING} hold and wait for {spec}",
             hint="spread the work over several locks",
         )
 
@@ -230,7 +230,7 @@ class Queues:
         """Return the queue; raise `Overloaded` if the request `id_` is too far behind in it."""
         requests = await self.requests(spec)
         # Those in front stay, however many come after them.
-        too_late = sorted(requests, key=lambda each: each.version)[self._most_waiting :]
+        too_late = sorted(requests, key=lambda each: each.version)[MAX_WAITING:]
         if any(each.id == id_ for each in too_late):
             raise self._overloaded(spec)
         for request in (each.request for each in requests):
