@@ -21,10 +21,9 @@ from coterie.calls.services import Dispatcher, ErrorRegistry, MethodSpec, Servic
 from coterie.calls.services.remote import Pending, Remote
 from coterie.calls.services.routing import Peer, Router
 from coterie.calls.services.spec import names_in
-from coterie.engines.common.answering import ServedCall
 from coterie.engines.memory.calls import MemoryCall
 from coterie.engines.memory.wire import MemoryListener
-from coterie.engines.tcp.listener import AcceptedConnection
+from coterie.engines.tcp.listener import AcceptedConnection, ServedCall
 from coterie.errors import CoterieError, InvalidArgument, Unavailable
 from coterie.ports.wire import Failure
 

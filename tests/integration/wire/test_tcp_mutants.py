@@ -19,12 +19,11 @@ import test_tcp_peers as peers
 import test_tcp_tls as tls
 from wire_tools import Pki, Wires, call, open_wires
 
-from coterie.engines.common.answering import ServedCall
 from coterie.engines.tcp import _handshake, connection
 from coterie.engines.tcp.channel import TcpChannel
 from coterie.engines.tcp.config import Address, WireConfig
 from coterie.engines.tcp.connection import TcpConnection
-from coterie.engines.tcp.listener import AcceptedConnection, TcpListener
+from coterie.engines.tcp.listener import AcceptedConnection, ServedCall, TcpListener
 from coterie.errors import CoterieError
 from coterie.ports.codec.frames import FrameSplitter
 from coterie.security.pki.credentials import NodeCredentials

@@ -1,7 +1,7 @@
-"""The messages that make up a call, on any wire, and the errors in them.
+"""The messages that make up a call, and the errors in them.
 
-Each is a msgpack array that begins with its tag. A wire adds messages of its own, with other tags: those by
-which its two ends begin and end a connection.
+Each is a msgpack array that begins with its tag. The TCP wire adds messages of its own, with other tags:
+those by which its two ends begin and end a connection.
 """
 
 from __future__ import annotations

@@ -10,17 +10,26 @@ from typing import Annotated
 import msgspec
 
 from ...errors import InvalidConfiguration
-from ...ports.ranges import Range, Timeout
+from ...ports.ranges import Count, Range, Timeout, check_fields
 from ...ports.tls import Credentials
-from ..common.connection import CallLimits
 
 __all__ = ["Address", "WireConfig"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class WireConfig(CallLimits):
+class WireConfig:
     """Every bound that the wire keeps. Validated on construction."""
 
+    connect_timeout_s: Timeout = 3.0
+    """How long it may take to connect, and until the other end has answered."""
+    max_body_bytes: Annotated[int, Range(1024, 1 << 30)] = 16 * 1024 * 1024
+    """The limit of the arguments of a call, of a result, and of an item."""
+    max_in_flight: Annotated[int, Range(1, 1 << 20)] = 4096
+    """How many calls one connection may have under way; more are refused."""
+    credit_items: Annotated[int, Range(1, 1 << 16)] = 64
+    """How many items of a stream may be under way before the reader must have taken some."""
+    max_unread_bytes: Count = 256 * 1024 * 1024
+    """How much may wait for a caller to read it. A reply beyond that is dropped, and the caller told so."""
     cluster_key: str = field(default="", repr=False)
     """A secret that all nodes share. On a connection without TLS, peers prove that they know it."""
     rotated_keys: Callable[[], tuple[str, ...]] = field(default=tuple, repr=False)
@@ -44,7 +53,7 @@ class WireConfig(CallLimits):
     """How much may wait to be written before the writer waits, and nothing more is read from the peer."""
 
     def __post_init__(self) -> None:
-        CallLimits.__post_init__(self)
+        check_fields(self)
         if self.cluster_key and len(self.cluster_key) < 16:
             raise InvalidConfiguration("cluster_key must have at least 16 characters")
 

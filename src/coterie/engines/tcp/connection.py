@@ -15,7 +15,6 @@ from ...errors import CoterieError, PermissionDenied, ProtocolError, Unavailable
 from ...ports.codec.frames import PREFIX, FrameSplitter
 from ...ports.forks import own_descriptor, return_to_children
 from ..common.calls import printable, too_large
-from ..common.connection import CallConnection
 from .config import WireConfig
 from .messages import MAX_MESSAGES, Message, Ping, Pong, Reject, decode, encode
 from .tls import TlsStream
@@ -30,7 +29,7 @@ _CLOSING_S = 1.0
 """How long what waits to be written may delay the end of a connection."""
 
 
-class TcpConnection(CallConnection, asyncio.Protocol):
+class TcpConnection(asyncio.Protocol):
     """One end of a connection.
 
     The messages of one turn of the loop leave in one frame. A peer that is silent is pinged, and dropped if
@@ -48,8 +47,11 @@ class TcpConnection(CallConnection, asyncio.Protocol):
         self.host: str = ""
         """The peer's host, or empty for a Unix socket."""
         self.arrived: float = 0.0
+        """When the message that is being taken began to arrive, in the loop's time."""
         self.congested: bool = False
+        """Whether much waits to be sent because the peer does not read."""
         self.reason: Exception | None = None
+        """Why the connection is closed, or about to be."""
         self.greeted: bool = False
         """Whether the handshake is complete."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
@@ -77,6 +79,18 @@ class TcpConnection(CallConnection, asyncio.Protocol):
 
     def greet(self, message: Message) -> None:
         """Take a message of the handshake. May raise what `received` may."""
+        raise NotImplementedError
+
+    def received(self, message: Any) -> None:
+        """Take a message. Raises `ProtocolError` to end the connection."""
+        raise NotImplementedError
+
+    def unsent(self, message: Any, error: Exception) -> None:
+        """End the call that `message` is about, since it cannot be sent because of `error`."""
+        raise NotImplementedError
+
+    def lost(self, reason: Exception) -> None:
+        """End the calls that were under way: the connection is gone."""
         raise NotImplementedError
 
     def worth_a_warning(self) -> bool:
@@ -205,16 +219,24 @@ class TcpConnection(CallConnection, asyncio.Protocol):
 
     @property
     def open(self) -> bool:
+        """Whether messages can still be sent."""
         return self._transport is not None and self.reason is None
 
     @property
     def unread_bytes(self) -> int:
+        """How much waits for the peer to read it."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     async def writable(self) -> None:
+        """Return when the connection is not congested any more, or is lost."""
         await self._writable.wait()
 
     def send(self, message: Any, body_bytes: int = 0) -> None:
+        """Send `message`, whose body has `body_bytes`, with the others of this turn of the loop.
+
+        It is lost if the connection is. If it cannot be encoded or is too large, `unsent` gets it in a later
+        turn.
+        """
         self._out.append(message)
         if not self._flushing:
             self._flushing = True
@@ -292,12 +314,13 @@ class TcpConnection(CallConnection, asyncio.Protocol):
         return tls is not None and any(old.tls is not None and old.tls.extend(name, tls) for old in others)
 
     def received_other(self, message: Any) -> None:
+        """Take a message that is not about a call. Raises as `received` does."""
         if isinstance(message, Ping):
             self.send(Pong())
         elif isinstance(message, Reject):
             raise ProtocolError(f"the peer closed the connection: {printable(message.message)}")
         elif not isinstance(message, Pong):
-            super().received_other(message)
+            raise ProtocolError(f"a {type(message).__name__} was not expected here")
 
     def abort(self, reason: Exception) -> None:
         """Close because of an error, and tell the peer why if it reads."""

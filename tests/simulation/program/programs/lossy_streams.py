@@ -7,7 +7,7 @@ from typing import Any
 
 from streaming import app
 
-from coterie.engines.common import calling
+from coterie.engines.tcp import channel
 
 __all__ = ["app"]
 
@@ -23,10 +23,10 @@ class Lossy(deque[Any]):
             super().append(item)
 
 
-class LossyIncoming(calling.IncomingStream):
+class LossyIncoming(channel.IncomingStream):
     def __init__(self, deadline: float) -> None:
         super().__init__(deadline)
         self.items = Lossy()
 
 
-calling.IncomingStream = LossyIncoming  # type: ignore[misc]
+channel.IncomingStream = LossyIncoming  # type: ignore[misc]
