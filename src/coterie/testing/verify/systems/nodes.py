@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import sys
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
@@ -19,6 +18,7 @@ from ....ports.system import SystemEntropy
 from ..parcels import Parcels
 from ..target import Target
 from ..trips import Trips
+from .process import Child
 from .system import System
 
 __all__ = ["NodeSystem"]
@@ -150,15 +150,13 @@ class NodeSystem(System):
                 await node.start()
 
 
-class _Node:
+class _Node(Child):
     """A process of `coterie run`, which can be started again after it ended."""
 
     def __init__(self, program: str, environment: Mapping[str, str]) -> None:
+        super().__init__()
         self._command = (sys.executable, "-m", "coterie", "run", program, "--json")
         self._environment = environment
-        self._process: asyncio.subprocess.Process | None = None
-        self.state: str = "stopped"
-        """`running`, `paused` or `stopped`."""
 
     async def start(self) -> None:
         """Start the process, and wait until it serves."""
@@ -188,23 +186,3 @@ class _Node:
                 self._process.terminate()
                 await asyncio.wait_for(self._process.wait(), _STOP_S)
         await self.kill()
-
-    async def kill(self) -> None:
-        """Kill the process by SIGKILL, and wait until it is gone."""
-        process, self._process, self.state = self._process, None, "stopped"
-        if process is not None:
-            with suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
-
-    def pause(self) -> None:
-        """Pause the process by SIGSTOP."""
-        if self._process is not None:
-            self._process.send_signal(signal.SIGSTOP)
-            self.state = "paused"
-
-    def resume(self) -> None:
-        """Let the process continue if it is paused."""
-        if self._process is not None and self.state == "paused":
-            self._process.send_signal(signal.SIGCONT)
-            self.state = "running"

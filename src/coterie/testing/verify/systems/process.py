@@ -15,7 +15,7 @@ from typing import Any, cast
 from ....errors import Outcome, Unavailable
 from ....ports import Log, Store
 
-__all__ = ["Process", "read_message", "write_message"]
+__all__ = ["Child", "Process", "read_message", "write_message"]
 
 _ANSWER_S = 8.0
 """Longer than the engine's own limit: only a process that is paused takes so long."""
@@ -23,7 +23,36 @@ _START_S = 20.0
 _STOP_S = 10.0
 
 
-class Process:
+class Child:
+    """A child process that can be killed and paused."""
+
+    def __init__(self) -> None:
+        self._process: asyncio.subprocess.Process | None = None
+        self.state: str = "stopped"
+        """`starting`, `running`, `paused`, `stopping` or `stopped`."""
+
+    async def kill(self) -> None:
+        """Kill the process by SIGKILL, and wait until it is gone."""
+        process, self._process, self.state = self._process, None, "stopped"
+        if process is not None:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+
+    def pause(self) -> None:
+        """Pause the process by SIGSTOP."""
+        if self._process is not None:
+            self._process.send_signal(signal.SIGSTOP)
+            self.state = "paused"
+
+    def resume(self) -> None:
+        """Let the process continue if it is paused."""
+        if self._process is not None and self.state == "paused":
+            self._process.send_signal(signal.SIGCONT)
+            self.state = "running"
+
+
+class Process(Child):
     """A process with the engine at `url`. It can be started again after it ended.
 
     It is an `Engine` without watches. `close` does nothing: the process outlives its clients.
@@ -32,13 +61,11 @@ class Process:
     name = "process"
 
     def __init__(self, url: str) -> None:
+        super().__init__()
         self._url = url
-        self._process: asyncio.subprocess.Process | None = None
         self._reader: asyncio.Task[None] | None = None
         self._numbers = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[Any]] = {}
-        self.state: str = "stopped"
-        """`starting`, `running`, `paused`, `stopping` or `stopped`."""
 
     async def start(self) -> None:
         """Start the process, and wait until its engine is open."""
@@ -72,26 +99,10 @@ class Process:
         await self.kill()
 
     async def kill(self) -> None:
-        """Kill the process by SIGKILL, and wait until it is gone."""
-        process, reader = self._process, self._reader
-        self._process, self._reader, self.state = None, None, "stopped"
-        if process is not None and reader is not None:
-            with suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+        reader, self._reader = self._reader, None
+        await super().kill()
+        if reader is not None:
             await reader
-
-    def pause(self) -> None:
-        """Pause the process by SIGSTOP."""
-        if self._process is not None:
-            self._process.send_signal(signal.SIGSTOP)
-            self.state = "paused"
-
-    def resume(self) -> None:
-        """Let the process continue if it is paused."""
-        if self._process is not None and self.state == "paused":
-            self._process.send_signal(signal.SIGCONT)
-            self.state = "running"
 
     async def ask(
         self, port: str, method: str, *arguments: Any, within_s: float = _ANSWER_S, **options: Any
