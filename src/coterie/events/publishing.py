@@ -79,7 +79,6 @@ class Publisher:
         """Takes what the program publishes. For a topic on a queue, it is one that writes to the queue."""
         self.operations: Operations = runtime.operations
         self.meter: Meter = Meter("topic")
-        self._runtime = runtime
         self._clock = runtime.ports.clock
         self._topic = topic
         self._keys = keys

@@ -20,6 +20,7 @@ import msgspec
 
 from ..errors import Conflict, CorruptData, NotFound
 from ..kernel import Attempts, Runtime
+from ..kernel.reading import pages
 from ..kernel.settings.config import MIN_AUDIT_S
 from ..ports import Clock, Entropy, Store
 from ..ports.store import ABSENT, Check, Commit, Entry, Put
@@ -115,13 +116,9 @@ class AuditChain:
 
     async def newest_first(self) -> AsyncIterator[tuple[Checkpoint, Link]]:
         """Yield all links."""
-        after, more = "", True
-        while more:
-            page = await self._store.scan(self._prefix, after=after, limit=100)
-            for entry in page.entries:
-                after = entry.key
+        async for page in pages(self._store, self._prefix, size=100):
+            for entry in page:
                 yield self._read(entry)
-            more = page.more
 
     async def verify(self, checkpoints: Iterable[Checkpoint] = ()) -> Checkpoint:
         """Return the newest checkpoint; raise `CorruptData` if the chain is broken or lacks a checkpoint.

@@ -23,7 +23,6 @@ from coterie.calls.resilience import (
     deadline,
     remaining_s,
 )
-from coterie.calls.resilience.deadlines import check_deadline
 from coterie.errors import Conflict, DeadlineExceeded, Outcome, Overloaded, Unavailable
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
@@ -160,12 +159,9 @@ async def test_deadlines_nest_and_only_shrink() -> None:
             left = remaining_s()
             assert left is not None
             assert left <= 0.5
-            check_deadline("this")
         with deadline(0), pytest.raises(DeadlineExceeded) as over:
-            check_deadline("this")
-        assert over.value.outcome is Outcome.NOT_APPLIED
-        with deadline(0), pytest.raises(DeadlineExceeded):
             await Guard().run(Flaky(0))
+        assert over.value.outcome is Outcome.NOT_APPLIED
     assert remaining_s() is None
 
 

@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...errors import DeadlineExceeded, InvalidArgument, Outcome
+from ...errors import InvalidArgument
 from ...ports.context import CURRENT, enter, leave
 
-__all__ = ["check_deadline", "deadline", "remaining_s"]
+__all__ = ["deadline", "remaining_s"]
 
 
 @contextmanager
@@ -45,10 +45,3 @@ def remaining_s() -> float | None:
     if here is None or here.deadline is None:
         return None
     return max(here.deadline - asyncio.get_running_loop().time(), 0.0)
-
-
-def check_deadline(what: str) -> None:
-    """Raise `DeadlineExceeded`, not applied, if the running call has no time left to begin `what`."""
-    left = remaining_s()
-    if left is not None and left <= 0:
-        raise DeadlineExceeded(f"the deadline was over before {what} began", outcome=Outcome.NOT_APPLIED)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
@@ -17,7 +16,6 @@ from .guarantees import WIRE
 
 __all__ = ["MemoryChannel", "MemoryListener", "MemoryWire", "Switchboard"]
 
-_log = logging.getLogger("coterie.wire.memory")
 
 _UNWIND_S = 1.0
 """How long `close` waits for cancelled handlers to clean up."""

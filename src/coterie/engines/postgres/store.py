@@ -95,7 +95,6 @@ class PostgresStore:
         )
         """Commits that wait for locks, so that other commits need not wait behind them."""
         self._closed = False
-        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.feed: Feed = Feed(self, _nothing)
         self.changes: Changes = Changes(pool.add(), config, self.feed)
 

@@ -42,7 +42,6 @@ class Journal:
         self.directory: Path = directory
         self.problem: str = ""
         """Why the last write failed; empty if it succeeded."""
-        self.commits: int = 0
         self.sealed: bool = False
         """Whether the files that `read` found were closed by the process that last wrote to them."""
         self._roll_back = roll_back
@@ -144,7 +143,6 @@ class Journal:
                     durable.set_exception(Unavailable(self.problem, hint=hint, outcome=outcome))
             return
         self.problem = ""
-        self.commits += 1
         for _, publish, durable in batch:
             publish()
             if not durable.done():

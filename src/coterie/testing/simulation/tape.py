@@ -73,10 +73,6 @@ class Edits:
     def __repr__(self) -> str:
         return f"Edits({self._edits!r})"
 
-    @property
-    def labels(self) -> tuple[str, ...]:
-        return tuple(self._edits)
-
     def find(self, label: str) -> Edit | None:
         """Return the edit that applies to `label`."""
         found = self._edits.get(label)

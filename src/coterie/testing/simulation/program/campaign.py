@@ -114,7 +114,6 @@ class Campaign:
         jobs: int = 1,
         settings: Settings | None = None,
     ) -> None:
-        self.trial = trial
         self.target: Target = Target(_SCENARIO, (trial,), tuple(path))
         self.progress: Progress = Progress(len(seeds))
         self.failing: Result | None = None

@@ -41,13 +41,11 @@ class PromiseChecker:
         """What became of the runs of workflows."""
         self._stage = stage
         self._final = asyncio.Event()
-        self._app: App | None = None
 
     async def main(self) -> None:
         """The main coroutine of its host."""
         stage = self._stage
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(OBSERVER, quiet=True)) as app:
-            self._app = app
             while not self._final.is_set() and self.failed is None:
                 # The check is outside of the handler: otherwise the timeout would seem to cause its errors.
                 with suppress(TimeoutError):

@@ -68,7 +68,7 @@ class ReplicaLedger(Observer, WriteObserver):
     def _attach(self, block: ReplicationBlock) -> None:
         bindings = block.runtime.bindings
         for mapping in block.maps.values():
-            bindings[Access, mapping] = _RecordedAccess(bindings[Access, mapping], block, self)
+            bindings[Access, mapping] = _RecordedAccess(bindings[Access, mapping], self)
         if block.storage is not None:
             self._nodes[socket.gethostname()] = block
             for log in block.storage.logs.values():  # Garbage collection writes, too.
@@ -158,8 +158,8 @@ class ReplicaLedger(Observer, WriteObserver):
 class _RecordedAccess:
     """Stands between a map and its `Access`."""
 
-    def __init__(self, inner: Access, block: ReplicationBlock, ledger: ReplicaLedger) -> None:
-        self._inner, self._block, self._ledger = inner, block, ledger
+    def __init__(self, inner: Access, ledger: ReplicaLedger) -> None:
+        self._inner, self._ledger = inner, ledger
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
