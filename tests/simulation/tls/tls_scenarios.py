@@ -199,6 +199,7 @@ async def every_certificate_expires(world: World) -> None:
     """Nobody issues for longer than any certificate lasts. With new files, no node needs a restart."""
     cluster = Cluster(world)
     await cluster.start()
+    await asyncio.sleep(5)  # The client gets its first certificate.
     cluster.neglected = {*NODES, "client"}
     await asyncio.sleep(LIFETIME_S + 20)
     if not any("expired" in failure for failure in cluster.failures):
