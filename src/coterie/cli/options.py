@@ -44,7 +44,6 @@ __all__ = [
     "no_node",
     "node_options",
     "note_exposed",
-    "note_if_empty",
     "place_of",
     "read_json",
     "run_async",

@@ -27,13 +27,11 @@ from .program import ProgramError
 
 __all__ = [
     "Cell",
-    "Declared",
     "Row",
     "advise",
     "console",
     "declared",
     "echo",
-    "error_facts",
     "fail",
     "forget_reader",
     "json_line",

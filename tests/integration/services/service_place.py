@@ -11,12 +11,12 @@ from coterie.calls.resilience import Policy
 from coterie.calls.services import (
     Dispatcher,
     ErrorRegistry,
-    Plans,
     ServiceBinding,
     ServiceSpec,
     describe,
     make_client,
 )
+from coterie.calls.services.plans import Plans
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.tcp import TcpWire
 from coterie.kernel import Channels

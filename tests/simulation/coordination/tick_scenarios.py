@@ -20,8 +20,9 @@ from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
-from coterie.work.schedules import Cron, Job, JobPolicy, JobRunner, Tick, schedule
+from coterie.work.schedules import Cron, Job, JobPolicy, Tick, schedule
 from coterie.work.schedules import machine as schedule_machine
+from coterie.work.schedules.schedule import JobRunner
 
 DAY_S = 86400.0
 

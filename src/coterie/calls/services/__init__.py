@@ -9,37 +9,30 @@ await shop.buy(order)                                  # in process if it is hos
 """
 
 from .admission import Admissions, MethodAdmission, limit, priority
-from .binding import Directory, ServiceBinding
+from .binding import ServiceBinding
 from .block import ServiceBlock
-from .client import ClientSpec, make_client, quorum
+from .client import make_client, quorum
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher, Receiver
 from .instances import Instance, Instances
 from .overrides import Sourced
-from .plans import Plans
 from .policies import Policies, idempotent, policy
-from .quorums import Quorum, Replicated
+from .quorums import Replicated
 from .registry import ErrorRegistry
 from .replies import Replies
-from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, admission_of, describe
-from .statistics import MethodStatistics
+from .spec import Admission, MethodSpec, ParameterSpec, ServiceSpec, describe
 
 __all__ = [
     "Admission",
     "Admissions",
-    "ClientSpec",
-    "Directory",
     "Dispatcher",
     "ErrorRegistry",
     "Instance",
     "Instances",
     "MethodAdmission",
     "MethodSpec",
-    "MethodStatistics",
     "ParameterSpec",
-    "Plans",
     "Policies",
-    "Quorum",
     "Receiver",
     "Replicated",
     "Replies",
@@ -48,7 +41,6 @@ __all__ = [
     "ServiceDeclarations",
     "ServiceSpec",
     "Sourced",
-    "admission_of",
     "describe",
     "idempotent",
     "limit",

@@ -17,19 +17,7 @@ from ...errors import InvalidArgument, NotFound, Unavailable
 from ...kernel import NodeConfig, Runtime
 from .registry import Cli, Table, action, query
 
-__all__ = [
-    "FAULTS",
-    "Fault",
-    "FaultRequest",
-    "address_file",
-    "faults",
-    "heal",
-    "kill_node",
-    "partition",
-    "pause_node",
-    "send",
-    "slow_link",
-]
+__all__ = ["FAULTS", "Fault", "FaultRequest", "address_file", "faults", "heal", "send"]
 
 Kind = Literal["kill", "pause", "partition", "slow", "heal", "list"]
 _For = Annotated[float, Cli("--for", time=("1s", "10m"), help="How long.")]

@@ -16,16 +16,7 @@ from .cluster import ask_all
 from .registry import action, find, query
 from .values import Json, json_of, schema_of
 
-__all__ = [
-    "Config",
-    "ConfigVersion",
-    "NodeSetting",
-    "configs",
-    "masked",
-    "rollback_config",
-    "set_config",
-    "settings",
-]
+__all__ = ["Config", "configs", "masked", "settings"]
 
 
 _Number = Annotated[int, msgspec.Meta(ge=0)]

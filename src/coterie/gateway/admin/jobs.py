@@ -14,17 +14,7 @@ from ...work.schedules.machine import JobPolicy
 from ...work.schedules.words import in_words
 from .registry import action, query
 
-__all__ = [
-    "JobSummary",
-    "Jobs",
-    "ScheduleSummary",
-    "TickSummary",
-    "find_job",
-    "jobs",
-    "pause_job",
-    "resume_job",
-    "run_job",
-]
+__all__ = ["JobSummary", "TickSummary", "find_job", "jobs"]
 
 
 class TickSummary(msgspec.Struct, frozen=True, kw_only=True):

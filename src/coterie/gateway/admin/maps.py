@@ -17,17 +17,7 @@ from .cluster import ask_all
 from .registry import Cli, Table, action, find, query
 from .values import Json, Limit, Tenant, for_tenant, json_of, shown
 
-__all__ = [
-    "Entries",
-    "MapEntry",
-    "MapSummary",
-    "delete_entry",
-    "find_any_map",
-    "find_map",
-    "maps",
-    "put_entry",
-    "scan_map",
-]
+__all__ = ["MapSummary", "delete_entry", "find_any_map", "find_map", "maps", "put_entry"]
 
 
 class MapSummary(msgspec.Struct, frozen=True):

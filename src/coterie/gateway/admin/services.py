@@ -31,18 +31,9 @@ from .values import for_tenant, schema_of
 
 __all__ = [
     "Applied",
-    "Breakers",
-    "Method",
-    "MethodPolicy",
-    "PolicyValue",
-    "Reply",
-    "TrippedBreaker",
     "breakers",
-    "call",
     "find_method",
-    "methods",
     "methods_of",
-    "policies",
     "policies_of",
     "policy_text",
     "replies",

@@ -28,7 +28,6 @@ __all__ = [
     "TopicName",
     "TopicSummary",
     "dead_letters",
-    "drop_dead_letters",
     "replay_dead_letters",
     "topics",
 ]

@@ -22,7 +22,6 @@ from .workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
 
 __all__ = [
     "Changed",
-    "Refusal",
     "cancel_runs",
     "fork_runs",
     "resume_runs",

@@ -21,9 +21,7 @@ from .values import Limit, shown
 
 __all__ = [
     "Attributes",
-    "Choice",
     "Paths",
-    "RunCounts",
     "RunDetail",
     "RunList",
     "RunSummary",
@@ -32,7 +30,6 @@ __all__ = [
     "WorkflowName",
     "list_runs",
     "notes_of",
-    "run_counts",
     "run_values",
     "runs_of",
     "show_run",

@@ -29,12 +29,10 @@ __all__ = [
     "Buffer",
     "Codec",
     "codec_for",
-    "decode_hook",
     "encode_hook",
     "received_hook",
     "refuse_loss",
     "result_codec",
-    "schema_hook",
     "type_name",
 ]
 

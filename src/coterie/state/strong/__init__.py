@@ -13,7 +13,6 @@ from .binding import MapBinding
 from .block import StateBlock
 from .groups import GroupMember, NeedsOwnCommit, TransactionGroup
 from .maps import MapChange, StrongMap
-from .scanning import Scanning, scans
 from .transactions import Transaction, Transactional, TransactionBinding
 from .two_phase import Database
 from .values import Item
@@ -25,12 +24,10 @@ __all__ = [
     "MapBinding",
     "MapChange",
     "NeedsOwnCommit",
-    "Scanning",
     "StateBlock",
     "StrongMap",
     "Transaction",
     "TransactionBinding",
     "TransactionGroup",
     "Transactional",
-    "scans",
 ]

@@ -3,6 +3,6 @@
 from .block import ScheduleBlock
 from .cron import Cron, Every
 from .machine import JobPolicy, Run, RunStatus
-from .schedule import Job, JobRunner, Tick
+from .schedule import Job, Tick
 
-__all__ = ["Cron", "Every", "Job", "JobPolicy", "JobRunner", "Run", "RunStatus", "ScheduleBlock", "Tick"]
+__all__ = ["Cron", "Every", "Job", "JobPolicy", "Run", "RunStatus", "ScheduleBlock", "Tick"]

@@ -29,11 +29,8 @@ from ...ports.store import ABSENT, Batch
 from .cron import Schedule, due
 
 __all__ = [
-    "Crashed",
     "Decided",
     "JobPolicy",
-    "Missed",
-    "Overlap",
     "Run",
     "RunStatus",
     "ScheduleRecord",

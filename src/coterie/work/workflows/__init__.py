@@ -5,7 +5,6 @@ recorded, and waits.
 """
 
 from .block import WorkflowBlock
-from .declarations import WorkflowDeclarations
 from .queries import Query
 from .queues import Queue
 from .records import Head, Status
@@ -26,7 +25,6 @@ __all__ = [
     "Status",
     "Workflow",
     "WorkflowBlock",
-    "WorkflowDeclarations",
     "gather",
     "now",
     "patched",
