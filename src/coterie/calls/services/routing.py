@@ -43,7 +43,7 @@ class Peer:
     """One endpoint, as its callers in this process know it.
 
     A call adds 1 to `load.pending` when it begins, and removes it at its end. A call that succeeds before
-    `quiet_until` within `peak_s` only adds to `fine` and `seconds`. The router counts any other end.
+    `quiet_until` within `peak_s` only adds to `fine` and `seconds`, and reaches the breaker later.
     """
 
     __slots__ = ("address", "breaker", "calls", "errors", "fine", "load", "peak_s", "quiet_until", "seconds")

@@ -27,6 +27,7 @@ from ...ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
 from ...state.coordination.names import checked_name
+from ...state.coordination.node_lease import NodeLease
 from .cron import Schedule, due
 from .machine import (
     Decided,
@@ -60,10 +61,14 @@ _STAGGER_S = 0.2
 class Tick(Lease):
     """The lease of a run of a scheduled function: `put(..., fence=tick)` fails once another node runs it."""
 
-    due: float = 0.0
-    """When the tick was due, in seconds since 1970."""
-    attempt: int = 1
-    """Greater than 1 if a node has died while it ran this tick."""
+    def __init__(
+        self, name: str, node_lease: NodeLease, key: str, token: int, *, fence: str | None, run: Run
+    ) -> None:
+        super().__init__(name, node_lease, key, token, fence=fence)
+        self.due: float = run.tick
+        """When the tick was due, in seconds since 1970."""
+        self.attempt: int = run.attempt
+        """Greater than 1 if a node has died while it ran this tick."""
 
 
 class Job:
@@ -267,8 +272,7 @@ class JobRunner:
         self._view.alive[run.tick] = version
         # Runs that may overlap do not end each other's right to write.
         fence = f"{self._prefix}run" if self._job.policy.overlap != "allow" else None
-        tick = Tick(self._job.name, node_lease, key, version, fence=fence)
-        tick.due, tick.attempt = run.tick, run.attempt
+        tick = Tick(self._job.name, node_lease, key, version, fence=fence, run=run)
         running = asyncio.create_task(self._run(run, tick), name=f"coterie-schedule-{self._job.name}")
         self._runs.append(running)
         running.add_done_callback(self._runs.remove)
