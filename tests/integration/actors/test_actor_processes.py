@@ -97,6 +97,7 @@ def start(folder: Path, *options: str) -> closing[Coterie]:
 
 
 @pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
+@pytest.mark.servers
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, tmp_path: Path) -> None:
     async with engine_url(engine, tmp_path) as url, AsyncExitStack() as stack:
