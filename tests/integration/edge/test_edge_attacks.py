@@ -17,7 +17,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from coterie import CoterieError, Overloaded, PermissionDenied, Unavailable
-from coterie.edge import centre, checks, quotas, relay
+from coterie.edge import centre, centre_block, checks, quotas, relay
 from coterie.edge.centre_block import CentreBlock
 from coterie.edge.connection import CentreConnection
 from coterie.edge.protocol import (
@@ -182,7 +182,7 @@ async def test_messages_and_decompression_are_bounded() -> None:
 
 
 async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(centre, "MAX_PER_PRINCIPAL", 1)
+    monkeypatch.setattr(centre_block, "MAX_PER_PRINCIPAL", 1)
     async with Halls(api_keys=True, max_edges=2, max_edge_writers=3) as c, AsyncExitStack() as stack:
         for token in ("", "ck_wrong"):
             with pytest.raises(PermissionDenied, match="401"):
