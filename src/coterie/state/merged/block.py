@@ -94,6 +94,8 @@ class ReplicationBlock(Block):
         causal = CausalAccess(self.runtime, self.contacts, self.local, self._frontier)
         for each in self.maps.values():
             self.runtime.bindings[Access, each] = causal if each.consistency == "causal" else eventual
+            # A transaction asks for the binding of a strong map.
+            self.runtime.bindings.refuse(each, each.no_transactions)
 
     async def _open_replica(self) -> None:
         runtime, contacts = self.runtime, self.contacts

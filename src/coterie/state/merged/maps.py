@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Literal, NoReturn, TypeVar
+from typing import Literal, TypeVar
 
 from ...errors import (
     InvalidArgument,
@@ -95,7 +95,7 @@ class MergedMap(MapSpec[M]):
     ) -> Entries:
         call, changed = current(), False
         if in_transaction():
-            self.locate()
+            raise self.no_transactions()
         as_step = call.bindings.get(Once) if once and call.execution else None
         write = access.write if as_step is None else partial(as_step.write, access)
 
@@ -191,15 +191,6 @@ class MergedMap(MapSpec[M]):
         if size > MAX_KEY_BYTES:
             raise TooLarge(f"a key of the map {self.name!r} has {size} bytes; the limit is {MAX_KEY_BYTES}")
         return key
-
-    def locate(self, *_: object) -> NoReturn:
-        """Refuse to take part in a transaction, which calls this first."""
-        raise InvalidArgument(
-            f"the {self.consistency} map {self.name!r} cannot be part of a transaction",
-            hint="update it after the transaction, or in the handler of an event that it publishes",
-        )
-
-    locate_prefix: Callable[..., NoReturn] = locate
 
 
 def _differs(known: dict[str, int], key: str, entries: Entries) -> bool:

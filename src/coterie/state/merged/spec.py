@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 from zlib import crc32
 
-from ...errors import InvalidConfiguration
+from ...errors import InvalidArgument, InvalidConfiguration
 from ...ports.codec import EncryptionKeys
 from ...ports.ranges import Range
 from ..crdt import Kind, Mergeable, kind_of
@@ -51,3 +51,10 @@ class MapSpec(Generic[M]):
     def log_name(self, stored: str) -> str:
         """Return the log that holds a stored key."""
         return self.logs[crc32(stored.encode()) % len(self.logs) if self.replicas else 0]
+
+    def no_transactions(self) -> InvalidArgument:
+        """Return the error for using this map in a transaction."""
+        return InvalidArgument(
+            f"the {self.consistency} map {self.name!r} cannot be part of a transaction",
+            hint="update it after the transaction, or in the handler of an event that it publishes",
+        )
