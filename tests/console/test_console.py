@@ -16,7 +16,7 @@ import pytest
 from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_demo, running_shop, wait_loaded, wait_until
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
-pytestmark = [pytest.mark.servers("browser"), pytest.mark.slow("src/coterie/gateway", "src/coterie/admin")]
+pytestmark = pytest.mark.servers("browser")
 
 AXE = Path(sys.prefix, "share/node_modules/axe-core/axe.min.js")
 MARKUP = "<img src=x onerror=alert(1)>'$(false)"

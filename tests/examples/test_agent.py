@@ -42,7 +42,6 @@ async def test_without_consent_it_pays_only_for_the_first_thought() -> None:
     assert answer == "Then it remains a secret."
 
 
-@pytest.mark.slow("examples", "src/coterie/workflows")
 def test_who_kills_it_and_starts_it_again_pays_nothing_twice(tmp_path: Path) -> None:
     how = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}}
     paid: list[str] = []

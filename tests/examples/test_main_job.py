@@ -69,7 +69,6 @@ def test_the_books_balance(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow("examples")
 def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
     job = subprocess.Popen(**how("--serve", cwd=tmp_path), stdout=subprocess.PIPE)
     try:
@@ -109,7 +108,6 @@ def test_an_engine_that_there_is_not_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.servers
-@pytest.mark.slow("examples", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize("engine", ["etcd", "nats", "etcd+nats", "postgres", "postgres+kafka", "redis"])
 def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, engine: str) -> None:
     done = main_job("--engine", engine, cwd=tmp_path)
@@ -123,7 +121,6 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow("examples")
 @pytest.mark.parametrize(
     ("shop", "complaint"),
     [

@@ -15,7 +15,6 @@ HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.parametrize(
     ("scenario", "seeds"),
     [("scenarios.py:noisy", 60), ("scenarios.py:forgetful", 30), ("shop_scenario.py:shop", 20)],
@@ -25,7 +24,6 @@ def test_every_seed_does_the_same_twice(scenario: str, seeds: int) -> None:
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.parametrize(
     ("app", "seeds"), [("shop:app", 8), ("counters:keyed", 3), ("coordinated:locked", 3)]
 )
@@ -36,7 +34,6 @@ def test_every_trial_of_an_app_does_the_same_twice(app: str, seeds: int) -> None
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.parametrize("scenario", ["reads_a_real_clock", "sends_an_address"])
 def test_what_escapes_is_found(scenario: str) -> None:
     (found,) = audit(Target(str(HERE / f"scenarios.py:{scenario}")), [7])

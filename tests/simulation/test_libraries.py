@@ -11,7 +11,6 @@ from coterie.testing.simulation import Request, Target, Verdict, run_pinned
 FILE = Path(__file__).parent / "library_scenarios.py"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.parametrize(
     ("scenario", "library"),
     [

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from coterie import (
     App,
     PermissionDenied,
@@ -60,7 +58,6 @@ async def visit() -> None:
             assert answer == user != "eve"
 
 
-@pytest.mark.slow("src/coterie/security", "src/coterie/services", "src/coterie/workflows")
 def test_nobody_gets_the_answer_of_another(tmp_path: Path) -> None:
     command = [
         sys.executable,

@@ -18,8 +18,6 @@ from coterie.testing.simulation.nodes import WIRE_PORT, open_ports
 from coterie.testing.simulation.standin import StandIn
 from coterie.work.workflows import runs
 
-pytestmark = pytest.mark.slow("src/coterie/telemetry", "src/coterie/topics", "src/coterie/workflows")
-
 NODES = ("a", "b")
 
 

@@ -8,10 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 
-
-@pytest.mark.slow("src/coterie")
 def test_each_public_name_has_a_type() -> None:
     binaries = Path(sys.executable).parent
     command = [binaries / "basedpyright", "--verifytypes", "coterie", "--ignoreexternal", "--outputjson"]

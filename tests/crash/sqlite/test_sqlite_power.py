@@ -15,10 +15,7 @@ from coterie.engines.sqlite.engine import open_engine
 from coterie.ports.store import Commit, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 
-pytestmark = [
-    pytest.mark.slow("src/coterie/engines/sqlite"),
-    pytest.mark.skipif(sys.platform != "linux", reason="SQLite's library is found by way of /proc"),
-]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="SQLite's library is found by way of /proc")
 COMMITS = 60
 KEYS = 8
 SIZE = 80_000

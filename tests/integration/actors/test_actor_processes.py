@@ -96,7 +96,6 @@ def start(folder: Path, *options: str) -> closing[Coterie]:
     return closing(Coterie(words, folder, {"COTERIE_LEASE_S": "2"}))
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")
 @pytest.mark.servers
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, tmp_path: Path) -> None:
@@ -134,7 +133,6 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
         await writers.check()
 
 
-@pytest.mark.slow("src/coterie/actors", "src/coterie/cli")
 def test_commands_http_and_moving_the_data(tmp_path: Path) -> None:
     def run(*words: str) -> str:
         ended = command(*words, folder=tmp_path)

@@ -16,7 +16,6 @@ from coterie.gateway.admin.workflows import list_runs, show_run
 from coterie.node import Node, NodeConfig
 
 
-@pytest.mark.slow("src/coterie/cli", "src/coterie/gateway")
 @pytest.mark.parametrize(
     ("command", "status"), [("run", 404), ("up --nodes 1", 404), ("up --nodes 1 --console", 200)]
 )

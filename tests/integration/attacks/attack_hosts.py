@@ -15,14 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 
 from coterie.testing.lab.linux import entered
 from coterie.testing.lab.namespaces import Namespaces
 
 PORT, HTTP_PORT = 7400, 8443
 KEY = "cluster1_" + "5" * 64
-SLOW = pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp", "src/coterie/node")
 
 
 class Hosts:

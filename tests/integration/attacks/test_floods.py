@@ -8,11 +8,11 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
-from attack_hosts import HTTP_PORT, KEY, PORT, SLOW, Hosts
+from attack_hosts import HTTP_PORT, KEY, PORT, Hosts
 
 from coterie.testing.lab.tls import make_certificates
 
-pytestmark = SLOW
+pytestmark = pytest.mark.engines
 
 
 async def flood(hosts: Hosts, port: int, start: Any, call: Any) -> list[Any]:

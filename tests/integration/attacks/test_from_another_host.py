@@ -34,7 +34,7 @@ from coterie.security.pki.authority import Authority
 from coterie.testing.lab.linux import entered
 from coterie.testing.lab.tls import make_certificates
 
-pytestmark = [pytest.mark.engines, pytest.mark.slow("src/coterie/security", "src/coterie/gateway")]
+pytestmark = pytest.mark.engines
 
 SETTINGS = """
 [gateway]

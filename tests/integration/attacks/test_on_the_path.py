@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
-from attack_hosts import KEY, SLOW, Hosts
+from attack_hosts import KEY, Hosts
 
-pytestmark = [pytest.mark.engines, SLOW]
+pytestmark = pytest.mark.engines
 GOLD = "gold " * 1000
 """So long that the attacker can tell the call from the handshake by its size."""
 

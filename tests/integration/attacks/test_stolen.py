@@ -6,7 +6,8 @@ import asyncio
 import shutil
 import time
 
-from attack_hosts import KEY, SLOW, Hosts
+import pytest
+from attack_hosts import KEY, Hosts
 
 from coterie.engines.tcp.messages import MAGIC, VERSION, Hello, Pong, Welcome, decode, encode
 from coterie.ports.codec.frames import PREFIX
@@ -14,7 +15,7 @@ from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.security.pki.authority import Authority
 from coterie.security.pki.credentials import FileCredentials
 
-pytestmark = SLOW
+pytestmark = pytest.mark.engines
 
 
 async def intrude(hosts: Hosts, admitted: asyncio.Event) -> str:

@@ -11,8 +11,6 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.slow("src/coterie/cli", "src/coterie/coordination")
-
 PROGRAM = """
 import asyncio
 

@@ -13,7 +13,6 @@ STORES = {"etcd": None, "nats": "coterie-store"}
 """What is led where the program's state is: with NATS each stream has a leader of its own."""
 
 
-@pytest.mark.slow("src/coterie/coordination", "src/coterie/engines/{name}")
 @pytest.mark.parametrize("name", STORES)
 @pytest.mark.parametrize("what", ["lock", "lead"])
 async def test_no_increment_is_lost_with_the_leader_of_the_engine(what: str, name: str) -> None:

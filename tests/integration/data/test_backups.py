@@ -25,8 +25,6 @@ from coterie.node import Node, NodeConfig
 from coterie.ports.background import cancel_and_wait
 from coterie.testing import lab
 
-pytestmark = pytest.mark.slow("src/coterie/engines")
-
 PAGE = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
 
 app = App("bank")

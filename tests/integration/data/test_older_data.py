@@ -125,7 +125,6 @@ async def until_same(running: Store, fresh: Store, replay: Replay) -> None:
         ) from None
 
 
-@pytest.mark.slow("src/coterie/engines")
 @pytest.mark.parametrize("overtaken", [False, True], ids=["", "overtaken"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.servers
@@ -152,7 +151,6 @@ MUTANTS: dict[str, tuple[str, type, str, Callable[..., object]]] = {
 }  # fmt: skip
 
 
-@pytest.mark.slow("src/coterie/engines/etcd", "src/coterie/engines/redis")
 @pytest.mark.parametrize("mutant", MUTANTS)
 @pytest.mark.servers("etcd", "redis")
 async def test_mutants_are_caught(mutant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,7 +212,6 @@ async def check_together(store: Store, fresh: Store, replay: Replay, version: in
     await until_same(store, fresh, replay)
 
 
-@pytest.mark.slow("src/coterie/engines/postgres")
 @pytest.mark.servers("postgres")
 async def test_clients_serve_what_a_replica_has_that_was_behind() -> None:
     replay = Replay()

@@ -15,7 +15,6 @@ from coterie.testing import run_workflow
 pytestmark = [
     pytest.mark.servers("postgres"),
     pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.slow("src/coterie/state", "src/coterie/workflows", "src/coterie/engines/postgres"),
 ]
 
 

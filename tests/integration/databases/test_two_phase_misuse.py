@@ -31,7 +31,6 @@ from coterie.testing.lab.network import Address
 pytestmark = [
     pytest.mark.servers("postgres"),
     pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.slow("src/coterie/state", "src/coterie/workflows", "src/coterie/engines/postgres"),
 ]
 Body = Callable[[SqlConnection], Any]
 

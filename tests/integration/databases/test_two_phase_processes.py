@@ -22,7 +22,6 @@ from coterie.testing import Cluster
 pytestmark = [
     pytest.mark.servers("postgres"),
     pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.slow("src/coterie/state", "src/coterie/workflows", "src/coterie/engines/postgres"),
 ]
 PROGRAM = str(Path(money.__file__))
 

@@ -337,7 +337,6 @@ MUTANTS = {
 }
 
 
-@pytest.mark.slow("src/coterie/edge", "src/coterie/replication")
 @pytest.mark.parametrize("safeguard", MUTANTS)
 async def test_a_missing_defence_is_found(safeguard: str) -> None:
     with fails_without(safeguard):

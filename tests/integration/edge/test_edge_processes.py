@@ -15,8 +15,6 @@ import pytest
 
 from coterie.testing.lab.tls import make_certificates
 
-pytestmark = pytest.mark.slow("src/coterie/edge", "src/coterie/replication", "src/coterie/gateway")
-
 PROGRAM = """
 from coterie import App, Counter, Role
 

@@ -38,8 +38,6 @@ from coterie.state.merged.block import ReplicationBlock
 from coterie.testing import Cluster
 from coterie.work.schedules.schedule import Tick
 
-slow = pytest.mark.slow("src/coterie/edge", "src/coterie/replication")
-
 
 async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
     async with Halls(2) as c:
@@ -203,14 +201,12 @@ MUTANTS = {
 }
 
 
-@slow
 @pytest.mark.parametrize("safeguard", MUTANTS)
 async def test_a_broken_edge_is_found(safeguard: str) -> None:
     with fails_without(safeguard):
         await MUTANTS[safeguard]()
 
 
-@slow
 @pytest.mark.parametrize("answered", [False, True])
 async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
     answered: bool, monkeypatch: pytest.MonkeyPatch
@@ -321,7 +317,6 @@ async def test_an_edge_uses_the_maps_of_its_tenant_within_the_quota() -> None:
                 assert (set(await visits.get("a/1")), await prices.get("a/1")) == expected
 
 
-@slow
 async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> None:
     async with Halls() as c:
         edge, elements = await c.add_edge("a", "tags"), set(map(str, range(MAX_UPDATE_ENTRIES)))

@@ -13,7 +13,7 @@ from coterie.ports.store import Commit, Entry, Fence, Put, Store
 from coterie.testing import lab
 from coterie.testing.conformance.store.fixture import Replay
 
-pytestmark = [pytest.mark.servers("etcd"), pytest.mark.slow("src/coterie/engines/etcd")]
+pytestmark = pytest.mark.servers("etcd")
 
 
 class Writers:

@@ -19,7 +19,7 @@ from coterie.errors import Conflict
 from coterie.testing import lab
 from coterie.testing.history import Recorder, check
 
-pytestmark = [pytest.mark.servers("etcd"), pytest.mark.slow("src/coterie/engines/etcd")]
+pytestmark = pytest.mark.servers("etcd")
 
 HOLDER = Path(__file__).with_name("etcd_holder.py")
 

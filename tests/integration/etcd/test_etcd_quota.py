@@ -15,7 +15,7 @@ from coterie.errors import Outcome, Unavailable
 from coterie.ports.store import Commit, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("etcd"), pytest.mark.slow("src/coterie/engines/etcd")]
+pytestmark = pytest.mark.servers("etcd")
 
 QUOTA = {"quota-backend-bytes": str(24 * 1024 * 1024)}
 VALUE = b"x" * 1_000_000

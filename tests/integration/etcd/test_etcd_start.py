@@ -14,7 +14,7 @@ from coterie.ports import Durability
 from coterie.ports.store import Commit, Fence, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("etcd"), pytest.mark.slow("src/coterie/engines/etcd")]
+pytestmark = pytest.mark.servers("etcd")
 
 
 async def refused(url: str, error: type[Exception], match: str | None = None) -> None:

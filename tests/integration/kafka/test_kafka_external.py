@@ -24,7 +24,6 @@ from coterie.testing import Cluster, lab
 
 pytestmark = [
     pytest.mark.servers("kafka"),
-    pytest.mark.slow("src/coterie/engines/kafka", "src/coterie/topics"),
     pytest.mark.asyncio(loop_scope="module"),
 ]
 

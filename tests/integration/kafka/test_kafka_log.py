@@ -24,7 +24,7 @@ from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 from coterie.testing.conformance.log.fixture import append, everything, values
 
-pytestmark = [pytest.mark.servers("kafka"), pytest.mark.slow("src/coterie/engines/kafka")]
+pytestmark = pytest.mark.servers("kafka")
 
 WRITERS, ROUNDS, TOGETHER = 4, 15, 400
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import psutil
 import pytest
 
-pytestmark = [pytest.mark.servers("nats"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("nats")
 
 
 async def run(*arguments: str) -> tuple[int | None, str, str]:

@@ -20,7 +20,7 @@ import pytest
 from coterie.testing import lab
 from coterie.testing.lab import LabError
 
-pytestmark = [pytest.mark.servers("nats"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("nats")
 
 # A program that starts a cluster, tells of it, and then does nothing.
 PROGRAM = """

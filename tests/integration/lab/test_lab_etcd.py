@@ -11,7 +11,7 @@ from lab_clients import Etcd, eventually
 from coterie.testing import lab
 from coterie.testing.lab import NetworkKind
 
-pytestmark = [pytest.mark.servers("etcd"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("etcd")
 
 
 async def test_one_member_keeps_what_it_acknowledged_when_it_is_killed() -> None:

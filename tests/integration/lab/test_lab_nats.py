@@ -18,7 +18,7 @@ from coterie.engines.nats.client import EndableClient
 from coterie.testing import lab
 from coterie.testing.lab import Cluster, NetworkKind
 
-pytestmark = [pytest.mark.servers("nats"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("nats")
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from coterie.testing.lab import Cluster, LabError, NetworkKind
 from coterie.testing.lab.admin import redis_command
 from coterie.testing.lab.registry import PROGRAMS, find
 
-pytestmark = [pytest.mark.servers("nats"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("nats")
 
 
 class Line:

@@ -13,7 +13,7 @@ from lab_clients import eventually
 from coterie.testing import lab
 from coterie.testing.lab import Cluster, LabError
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("postgres")
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ from redis.exceptions import ReadOnlyError, RedisError
 from coterie.testing import lab
 from coterie.testing.lab import Cluster, LabError, NetworkKind
 
-pytestmark = [pytest.mark.servers("redis"), pytest.mark.slow("src/coterie/testing/lab")]
+pytestmark = pytest.mark.servers("redis")
 
 
 def connected(cluster: Cluster, member: int, **login: Any) -> Redis:

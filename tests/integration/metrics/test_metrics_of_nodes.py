@@ -162,7 +162,6 @@ def watch(command: list[str]) -> bytes:
     return seen
 
 
-@pytest.mark.slow("src/coterie/cli", "src/coterie/admin", "src/coterie/telemetry")
 async def test_the_command(tmp_path: Path) -> None:
     command = [
         sys.executable,

@@ -18,7 +18,7 @@ from coterie.errors import Conflict, Outcome, Unavailable
 from coterie.ports.store import Check, Commit, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("nats"), pytest.mark.slow("src/coterie/engines/nats")]
+pytestmark = pytest.mark.servers("nats")
 
 COMMITS: dict[str, Callable[[int], Commit]] = {
     "a put": lambda _: Commit((Put("key", b"new"),)),

@@ -14,7 +14,7 @@ from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/engines/postgres")]
+pytestmark = pytest.mark.servers("postgres")
 
 _COUNT = 400
 

@@ -15,7 +15,7 @@ from postgres_tools import QUICK, engine_at
 
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/engines/postgres")]
+pytestmark = pytest.mark.servers("postgres")
 
 WORKER = Path(__file__).with_name("commit_worker.py")
 PROCESSES = 8

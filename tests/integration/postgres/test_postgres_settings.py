@@ -15,7 +15,7 @@ from coterie.ports.log import Record
 from coterie.ports.store import ABSENT, Check, Commit, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/engines/postgres")]
+pytestmark = pytest.mark.servers("postgres")
 
 
 async def refused(url: str, error: type[Exception], match: str) -> None:

@@ -16,7 +16,7 @@ from coterie.engines.postgres.operations import commit_operation, pack, pack_put
 from coterie.ports.store import Check, Commit, Fence, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/engines/postgres")]
+pytestmark = pytest.mark.servers("postgres")
 
 TABLES = {
     "kv": "*",

@@ -16,7 +16,7 @@ from coterie.ports.store import ABSENT, Check, Commit, Put, Store
 from coterie.testing import lab
 from coterie.testing.history import Recorder, Verdict, check
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/engines/postgres")]
+pytestmark = pytest.mark.servers("postgres")
 
 Read = Callable[[], Awaitable[list[int]]]
 Append = Callable[[], Awaitable[None]]

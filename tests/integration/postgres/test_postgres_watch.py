@@ -10,7 +10,7 @@ from postgres_tools import create, engine_at
 from coterie.ports.store import Commit, Put
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.slow("src/coterie/engines/postgres")]
+pytestmark = pytest.mark.servers("postgres")
 
 ENTRIES = 1500
 EACH = 100

@@ -17,7 +17,7 @@ import pytest
 from process_harness import Coterie
 from process_lab import NODES, SECRET, Lab, running
 
-pytestmark = [pytest.mark.servers("redis"), pytest.mark.slow("src/coterie/actors", "src/coterie/sharding")]
+pytestmark = pytest.mark.servers("redis")
 KEYS = [f"k{n}" for n in range(12)]
 
 

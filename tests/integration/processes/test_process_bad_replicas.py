@@ -12,8 +12,6 @@ import httpx
 import pytest
 from process_harness import PATIENCE_S, Coterie, command, eventually
 
-pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt")
-
 YEAR_S = 365 * 86_400
 PROGRAM = """
 import os, time

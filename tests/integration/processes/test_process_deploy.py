@@ -25,10 +25,7 @@ from coterie.node import NodeConfig
 from coterie.testing.lab import linux
 from coterie.testing.lab.namespaces import Namespaces, find_obstacle
 
-pytestmark = [
-    pytest.mark.engines,
-    pytest.mark.slow("deploy", "src/coterie/node", "src/coterie/gateway", "src/coterie/cli"),
-]
+pytestmark = pytest.mark.engines
 
 ROOT = Path(__file__).parents[3]
 UNIT = (ROOT / "deploy/shop@.service").read_text()

@@ -14,8 +14,6 @@ from process_harness import COTERIE, PATIENCE_S, clean_environment
 
 from coterie.cli.main import EXIT_CODES
 
-pytestmark = pytest.mark.slow("src/coterie/cli", "src/coterie/node")
-
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/cli.md").read_text()
 MOVING = (ROOT / "docs/moving-data.md").read_text()

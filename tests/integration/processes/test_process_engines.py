@@ -16,8 +16,6 @@ from process_harness import SAMPLE, Coterie, alive, command, eventually
 
 from coterie.testing import lab
 
-pytestmark = pytest.mark.slow("src/coterie/cli", "src/coterie/engines", "src/coterie/node")
-
 Start = Callable[..., Coterie]
 UP = ("up", str(SAMPLE), "--http", "127.0.0.1:0", "--json")
 

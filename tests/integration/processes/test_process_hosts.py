@@ -15,10 +15,7 @@ from process_harness import SAMPLE, Coterie, command, eventually
 from coterie.testing.lab import linux
 from coterie.testing.lab.namespaces import Namespaces, find_obstacle
 
-pytestmark = [
-    pytest.mark.engines,
-    pytest.mark.slow("src/coterie/membership", "src/coterie/runtime", "src/coterie/node"),
-]
+pytestmark = pytest.mark.engines
 
 KEY = {"COTERIE_CLUSTER_KEY": "the secret of this cluster"}
 

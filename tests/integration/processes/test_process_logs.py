@@ -10,10 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import httpx
-import pytest
 from process_harness import COTERIE, PATIENCE_S, Coterie, clean_environment, command
-
-pytestmark = pytest.mark.slow("src/coterie/telemetry", "src/coterie/admin", "src/coterie/cli")
 
 PROGRAM = """
 import logging

@@ -25,10 +25,7 @@ from process_lab import NODES, SECRET, Lab, running
 from coterie import Outcome, Unavailable
 from coterie.testing.history import Recorder, check
 
-pytestmark = [
-    pytest.mark.servers("redis"),
-    pytest.mark.slow("src/coterie/replication", "src/coterie/crdt", "src/coterie/runtime"),
-]
+pytestmark = pytest.mark.servers("redis")
 
 PROGRAM = str(Path(__file__).with_name("process_forum.py"))
 KEYS, SETS = "xyz", ("everywhere", "two")

@@ -12,7 +12,7 @@ from process_harness import PATIENCE_S, Coterie, eventually
 
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers, pytest.mark.slow("src/coterie/replication", "src/coterie/node")]
+pytestmark = pytest.mark.servers
 
 PROGRAM = """
 from coterie import AddWinsSet, App

@@ -16,10 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, alive, clean_environment, eventually
-
-pytestmark = pytest.mark.slow("src/coterie/cli", "src/coterie/node")
 
 Start = Callable[..., Coterie]
 UP = ("up", str(SAMPLE), "--http", "127.0.0.1:0", "--json")

@@ -23,7 +23,6 @@ from coterie.testing import Cluster, lab
 
 pytestmark = [
     pytest.mark.servers("rabbitmq"),
-    pytest.mark.slow("src/coterie/engines/rabbitmq", "src/coterie/topics"),
     pytest.mark.asyncio(loop_scope="module"),
 ]
 

@@ -14,7 +14,7 @@ from coterie.ports.log import Record
 from coterie.ports.store import Commit, Put, Store
 from coterie.testing import lab
 
-pytestmark = [pytest.mark.servers("redis"), pytest.mark.slow("src/coterie/engines/redis")]
+pytestmark = pytest.mark.servers("redis")
 
 
 @pytest.mark.parametrize("engine", ["valkey", "redis"])

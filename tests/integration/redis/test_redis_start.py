@@ -28,7 +28,7 @@ from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.testing import lab
 from coterie.testing.lab.network import reserve_port
 
-pytestmark = [pytest.mark.servers("redis"), pytest.mark.slow("src/coterie/engines/redis")]
+pytestmark = pytest.mark.servers("redis")
 
 
 async def refusal_of(url: str, error: type[Exception]) -> str:

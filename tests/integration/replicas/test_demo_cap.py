@@ -15,8 +15,6 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-pytestmark = pytest.mark.slow("src/coterie/cli/demo", "src/coterie/replication")
-
 DEMO = [sys.executable, "-m", "coterie", "demo", "cap"]
 
 

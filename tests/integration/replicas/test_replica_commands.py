@@ -17,8 +17,6 @@ import pytest
 
 from coterie.cli.main import main
 
-pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/cli", "src/coterie/admin")
-
 PROGRAM = """
 from coterie import AddWinsSet, App, Counter, EncryptionKeys, Register
 app = App("shop")

@@ -126,7 +126,6 @@ CHANGES = {"postgres": _change_postgres, "valkey": _change_valkey, "etcd": _chan
 
 
 @pytest.mark.servers
-@pytest.mark.slow("src/coterie/engines/postgres", "src/coterie/engines/redis", "src/coterie/engines/etcd")
 @pytest.mark.parametrize("engine", CHANGES)
 async def test_the_password_of_an_engine(engine: str) -> None:
     async with lab.start(engine, user="ann", password="first") as server:
@@ -145,7 +144,6 @@ def _change_in_files(folder: Path) -> None:
 
 
 @pytest.mark.servers
-@pytest.mark.slow("src/coterie/engines/nats", "src/coterie/engines/kafka")
 @pytest.mark.parametrize("engine", ["nats", "kafka"])
 async def test_the_password_of_a_broker(engine: str) -> None:
     async with lab.start(engine, user="ann", password="first") as server:

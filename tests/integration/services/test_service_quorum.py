@@ -205,7 +205,6 @@ async def use() -> None:
 """
 
 
-@pytest.mark.slow("src/coterie/services")
 def test_it_is_typed_as_the_client_is(tmp_path: Path) -> None:
     (tmp_path / "typed.py").write_text(TYPED.replace(": ...", ":\n        raise NotImplementedError"))
     command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", str(tmp_path / "cache"), "typed.py"]

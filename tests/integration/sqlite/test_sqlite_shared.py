@@ -23,8 +23,6 @@ from coterie.ports.log import Record
 from coterie.ports.store import Check, Commit, Fence, Put
 from coterie.ports.system import SystemClock, SystemEntropy
 
-pytestmark = pytest.mark.slow("src/coterie/engines/sqlite")
-
 Open = Callable[[Path], Awaitable[SqliteEngine]]
 
 

@@ -13,8 +13,6 @@ from pathlib import Path
 import pytest
 from sqlite_process import Failure, Process, processes
 
-pytestmark = pytest.mark.slow("src/coterie/engines/sqlite")
-
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
     async with asyncio.timeout(300):

@@ -70,7 +70,6 @@ async def test_the_provider_of_the_app_samples_and_exports_the_same_tree(
     assert theirs == {(int(row.span.span_id, 16), int(row.span.parent_id or "0", 16)) for row in found.rows}
 
 
-@pytest.mark.slow("src/coterie/telemetry", "src/coterie/services", "src/coterie/gateway")
 async def test_context_passes_from_fastapi_to_coterie_to_httpx_to_coterie_to_asyncpg(
     tmp_path: Path, exported: Any, database: Any
 ) -> None:

@@ -13,8 +13,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-pytestmark = pytest.mark.slow("src/coterie/cli", "src/coterie/testing/verify")
-
 COMMAND = [sys.executable, "-m", "coterie", "verify"]
 
 

@@ -19,7 +19,6 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
     return await verify(config, histories=lambda name: folder / f"{name}.jsonl")
 
 
-@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize(
     ("engine", "members", "faults", "without"),
     [

@@ -25,7 +25,6 @@ def config(engine: str, time_s: float = 12) -> VerifyConfig:
 
 
 @pytest.mark.servers
-@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/topics", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize("engine", ["nats", "postgres+kafka"])
 async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> None:
     node = len(engine.split("+"))
@@ -41,7 +40,6 @@ async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> N
         assert judgement.standing is Standing.KEPT, str(judgement.verdict)
 
 
-@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/topics")
 async def test_consumers_that_forget_their_offsets_are_found() -> None:
     program = f"{Path(__file__).with_name('broken_consumers.py')}:app"
     system = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=program, topics=True)

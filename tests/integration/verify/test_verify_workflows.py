@@ -19,7 +19,6 @@ def fault(kind: str, aim: str, at_s: float, duration_s: float) -> Fault:
 
 
 @pytest.mark.servers
-@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/workflows", "src/coterie/engines/{engine}")
 @pytest.mark.parametrize(("engine", "members"), [("postgres", 1), ("etcd", 3)])
 async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, members: int) -> None:
     config = VerifyConfig(
@@ -41,7 +40,6 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
     assert ends == {"done", "failed", "cancelled"}
 
 
-@pytest.mark.slow("src/coterie/testing/verify", "src/coterie/workflows")
 @pytest.mark.parametrize(("mutant", "kind"), [("journal", "kill"), ("workflows: fence", "pause")])
 async def test_nodes_without_a_safeguard_are_found(
     mutant: str, kind: str, monkeypatch: pytest.MonkeyPatch

@@ -58,7 +58,6 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
     assert not history.settle()
 
 
-@pytest.mark.slow("src/coterie/crdt")
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
@@ -77,7 +76,6 @@ MUTANTS = {
 }
 
 
-@pytest.mark.slow("src/coterie/crdt")
 @pytest.mark.parametrize(("safeguard", "name"), MUTANTS.items())
 def test_a_broken_type_is_caught(safeguard: str, name: str) -> None:
     with fails_without(safeguard):

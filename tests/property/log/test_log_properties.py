@@ -80,7 +80,6 @@ class KeepsTheDeleted(MemoryLog):
             self._topics[topic] = kept
 
 
-@pytest.mark.slow("src/coterie/engines/memory")
 @pytest.mark.parametrize(
     "broken", [CountsWhatIsLeft, TrimsOneMore, MixesAppends, SkipsAtTheLimit, KeepsTheDeleted]
 )

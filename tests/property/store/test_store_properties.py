@@ -115,7 +115,6 @@ class CountsDeletes(MemoryStore):
         return type(page)(page.entries, page.revision, more=page.more or len(page.entries) == limit)
 
 
-@pytest.mark.slow("src/coterie/engines/memory")
 @pytest.mark.parametrize(
     "broken",
     [

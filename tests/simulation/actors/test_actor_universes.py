@@ -10,7 +10,6 @@ from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, Trial
 
 HERE = Path(__file__).parent
-pytestmark = pytest.mark.slow("src/coterie/actors", "src/coterie/sharding", "src/coterie/testing/simulation")
 
 MUTANTS = {
     "answered from an older state": "actors: one owner",

@@ -19,7 +19,6 @@ MAX_FAULTS = 3
 NAMES = [classic.name for classic in CLASSICS]
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.parametrize("name", NAMES)
 def test_the_bug_is_found_and_made_small(name: str) -> None:
     found = hunt(name)
@@ -38,7 +37,6 @@ def test_the_bug_is_found_and_made_small(name: str) -> None:
     assert twin.verdict is Verdict.OK, f"the same recipe breaks the twin: {twin.message}"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.timeout(60 + UNIVERSES // 2)
 @pytest.mark.parametrize("name", NAMES)
 def test_the_repaired_twin_is_not_blamed(name: str) -> None:

@@ -18,10 +18,8 @@ from coterie.testing.simulation.program.merged import KeyHistory, Past, Write
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
-slow = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt", "src/coterie/testing/simulation")
 
 
-@slow
 @pytest.mark.parametrize(
     ("trial", "universes", "special"), [(WANDERERS, 30, "quorum reads"), (COURIERS, 10, "events in sessions")]
 )
@@ -34,7 +32,6 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
         assert campaign.progress.merged[check] > universes
 
 
-@slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'causal_mutants.py'}:mutated", (name,), PATH)

@@ -16,7 +16,6 @@ def seeds(count: int) -> list[Request]:
     return [Request(seed=seed) for seed in range(count)]
 
 
-@pytest.mark.slow("src/coterie/coordination", "src/coterie/testing/simulation")
 def test_a_new_leader_leads_within_a_lease_and_a_fifth() -> None:
     results = list(explore_pinned(Target(f"{FILE}:failover"), seeds(10), jobs=2))
     for result in results:
@@ -35,7 +34,6 @@ def test_a_leader_that_is_done_keeps_the_office() -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.slow("src/coterie/coordination", "src/coterie/testing/simulation")
 def test_at_most_one_leader_acts_per_token_under_faults() -> None:
     results = list(explore_pinned(Target(f"{FILE}:under_faults"), seeds(60), jobs=2))
     for result in results:
@@ -45,7 +43,6 @@ def test_at_most_one_leader_acts_per_token_under_faults() -> None:
     assert sum(result.value["writes"] for result in results) > 300
 
 
-@pytest.mark.slow("src/coterie/coordination", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), seeds(60), jobs=2)

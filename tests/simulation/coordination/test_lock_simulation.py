@@ -16,7 +16,6 @@ def seeds(count: int) -> list[Request]:
     return [Request(seed=seed) for seed in range(count)]
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/coordination")
 def test_locks_exclude_by_their_fences_under_faults() -> None:
     results = list(explore_pinned(Target(f"{FILE}:under_faults"), seeds(40), jobs=2))
     for result in results:
@@ -31,7 +30,6 @@ def test_without_faults_locks_are_taken_in_the_order_of_asking() -> None:
         assert result.value["taken"] == 18
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/coordination")
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), seeds(60), jobs=2)

@@ -109,7 +109,6 @@ async def a_forgotten_node_undoes_no_removal_until_it_is_accepted(
         await until(lambda: not list(nodes.block(1).not_ready()), 20)
 
 
-@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
 @pytest.mark.parametrize("options", [{"replicas": 2}, {"consistency": "causal"}])
 def test_counters_are_quarantined_too(options: dict[str, Any]) -> None:
     simulate(
@@ -363,13 +362,11 @@ def test_that(scenario: Scenario) -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_counters_stay_exact_in_more_universes(seed: int) -> None:
     simulate(lambda: counters_stay_exact_and_small_through_crashes(seed), seed)
 
 
-@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
 @pytest.mark.parametrize("safeguard", MUTANTS)
 def test_a_broken_safeguard_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):

@@ -10,8 +10,6 @@ import pytest
 from coterie.testing.simulation import Request, Result, Settings, Target, Verdict, explore_pinned
 from coterie.testing.simulation.program import Trial
 
-pytestmark = pytest.mark.slow("src/coterie/edge", "src/coterie/replication", "src/coterie/crdt")
-
 
 def universes(scenario: str, count: int) -> Iterator[Result]:
     path, settings = (str(Path(__file__).parent), *sys.path), Settings(max_time_s=40 * 86400, timeout_s=300)

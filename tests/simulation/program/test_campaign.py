@@ -48,7 +48,6 @@ def test_the_shop_keeps_its_promises() -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.slow("src/coterie/services", "src/coterie/testing/simulation")
 def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     progress = explored("shop:app", 3, faults=("scale",)).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -56,7 +55,6 @@ def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     assert progress.calls["unknown"] == 0  # Whoever leaves answers first.
 
 
-@pytest.mark.slow("src/coterie/services", "src/coterie/testing/simulation")
 def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     progress = explored("counters:keyed", 3, duration_s=30.0).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -66,7 +64,6 @@ def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     assert "had different replies to one key of Till.spend" in finding.result.message
 
 
-@pytest.mark.slow("src/coterie/runtime", "src/coterie/services", "src/coterie/testing/simulation")
 def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:booked", 4, duration_s=30.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 4}
@@ -75,7 +72,6 @@ def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     assert "step 1 of Desk.book" in finding.result.message
 
 
-@pytest.mark.slow("src/coterie/runtime", "src/coterie/workflows", "src/coterie/testing/simulation")
 def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:toured", 2, duration_s=20.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 2}
@@ -85,7 +81,6 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
     assert "step 1 of tour/" in finding.result.message
 
 
-@pytest.mark.slow("src/coterie/testing/simulation")
 def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
     finding = found("charges_again:app", 30, budget=20, faults=("kill", "crash"))
     result = finding.result
@@ -101,7 +96,6 @@ def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
 
 
 # An old answer needs no fault. The others need one, and may need a second before it.
-@pytest.mark.slow("src/coterie/testing/simulation")
 @pytest.mark.parametrize(
     ("weak", "faults"), [("stale-reads", {0}), ("lost-writes", {1, 2}), ("repeated-writes", {1, 2})]
 )

@@ -9,7 +9,6 @@ from coterie.testing.simulation import Verdict
 from .test_campaign import explored, found
 
 
-@pytest.mark.slow("src/coterie/coordination", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("app", ["locked", "numbered", "ticking"])
 def test_what_coordinates_keeps_its_promises(app: str) -> None:
     progress = explored(f"coordinated:{app}", 5, duration_s=20.0).progress
@@ -17,7 +16,6 @@ def test_what_coordinates_keeps_its_promises(app: str) -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.slow("src/coterie/coordination", "src/coterie/testing/simulation")
 @pytest.mark.parametrize(
     ("program", "sentence"),
     [("two_holders", " while node-"), ("same_tokens", " acquired with the token 1")],

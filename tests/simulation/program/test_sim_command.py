@@ -70,7 +70,6 @@ def beginning(line: str) -> str:
     return " ".join(re.sub(r"\d[\d,.]*", "#", line).replace("'", " ").split()[:2])
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/cli")
 def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
     """In one folder, one after the other, since some use what others leave."""
     commands = shown()
@@ -84,7 +83,6 @@ def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
         assert [line for line in missing if not line.startswith(("The map", "    ", "  at"))] == []
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/cli")
 def test_a_failure_is_told_to_people(folder: Path) -> None:
     done = run(
         "sim", "counters.py:torn", "--time", "20s", "--faults", "none", "--universes", "10", cwd=folder
@@ -186,7 +184,6 @@ def started(folder: Path) -> subprocess.Popen[str]:
     return process
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/cli")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     folder: Path, number: signal.Signals
@@ -202,7 +199,6 @@ def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     assert alive == []
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/cli")
 def test_its_universes_end_with_it_also_when_it_is_killed(folder: Path) -> None:
     with started(folder) as process:
         below = psutil.Process(process.pid).children(recursive=True)

@@ -46,14 +46,12 @@ def new_shop(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.slow("examples", "src/coterie/services", "src/coterie/state", "src/coterie/testing/simulation")
 def test_the_shop_keeps_its_promises_while_it_is_upgraded(new_shop: Path) -> None:
     progress = upgraded("shop", new_shop, (str(ROOT / "examples"),), 12).progress
     assert progress.verdicts == {Verdict.OK: 12}
     assert progress.idle() == []
 
 
-@pytest.mark.slow("src/coterie/services", "src/coterie/state", "src/coterie/coordination")
 def test_calls_and_ticks_in_flight_are_finished_by_either_version() -> None:
     with old_program(str(SOUND / "bank.py"), "bank", str(SOUND / "bank_v1.py")) as old:
         progress = upgraded("bank", SOUND, old, 8).progress
@@ -61,7 +59,6 @@ def test_calls_and_ticks_in_flight_are_finished_by_either_version() -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.slow("src/coterie/workflows", "src/coterie/testing/simulation")
 def test_workflows_under_way_go_on_beside_a_new_version() -> None:
     with old_program(str(SOUND / "travel.py"), "travel", str(SOUND / "travel_v1.py")) as old:
         progress = upgraded("travel", SOUND, old, 6).progress
@@ -70,7 +67,6 @@ def test_workflows_under_way_go_on_beside_a_new_version() -> None:
     assert progress.workflows["due"] > 0, "some wait for a signal"
 
 
-@pytest.mark.slow("src/coterie/workflows", "src/coterie/testing/simulation")
 def test_workflows_whose_version_is_gone_are_found(tmp_path: Path) -> None:
     text = (SOUND / "travel.py").read_text()
     first, second = text.index("@app.workflow\nasync def travel"), text.index('@app.workflow(name="travel"')
@@ -82,7 +78,6 @@ def test_workflows_whose_version_is_gone_are_found(tmp_path: Path) -> None:
     assert "the program does not declare travel version 1 any more" in failing.message
 
 
-@pytest.mark.slow("src/coterie/services", "src/coterie/runtime")
 def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() -> None:
     with old_program(str(BROKEN / "moved_step.py"), "moved_step", str(BROKEN / "moved_step_v1.py")) as old:
         campaign = upgraded("moved_step", BROKEN, old, 10, duration_s=30.0, faults=("kill", "crash"))
@@ -92,7 +87,6 @@ def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() ->
         )
 
 
-@pytest.mark.slow("src/coterie/codec", "src/coterie/services", "src/coterie/state", "src/coterie/workflows")
 @pytest.mark.parametrize(
     ("name", "promise"),
     [

@@ -260,7 +260,6 @@ MUTANTS = {
 }
 
 
-@pytest.mark.slow("src/coterie/replication")
 @pytest.mark.parametrize("safeguard", MUTANTS)
 def test_a_broken_storage_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):

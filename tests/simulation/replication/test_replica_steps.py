@@ -184,7 +184,6 @@ async def test_a_transaction_cannot_update(site: Site) -> None:
     assert refused == ["event"]
 
 
-@pytest.mark.slow("src/coterie/replication")
 @pytest.mark.parametrize("safeguard", ["receipts of updates", "receipts in checkpoints"])
 def test_a_repeated_update_is_caught(safeguard: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with fails_without(safeguard):

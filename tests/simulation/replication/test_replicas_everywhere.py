@@ -66,7 +66,6 @@ async def test_nodes_converge_without_the_engine_and_through_a_third_node(site: 
     await site.agree("abc", {"ann": {"apple"}})
 
 
-@pytest.mark.slow("src/coterie/replication")
 @simulated
 async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """`COTERIE_HOURS=48` makes it days."""
@@ -318,7 +317,6 @@ MUTANTS = {
 }
 
 
-@pytest.mark.slow("src/coterie/replication")
 @pytest.mark.parametrize("safeguard", MUTANTS)
 def test_a_broken_replica_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):

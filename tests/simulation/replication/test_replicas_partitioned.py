@@ -167,7 +167,6 @@ async def test_lost_disks_and_lost_nodes_are_rebuilt(site: Site, monkeypatch: py
     assert {holders(site, key) for key in KEYS} == {"bc"}
 
 
-@pytest.mark.slow("src/coterie/replication")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_STORMS", "3"))))
 @simulated
 async def test_no_storm_loses_or_repeats_an_increment(
@@ -216,14 +215,12 @@ MUTANTS = {
 }
 
 
-@pytest.mark.slow("src/coterie/replication")
 @pytest.mark.parametrize("safeguard", MUTANTS)
 def test_a_broken_hand_off_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):
         MUTANTS[safeguard]()
 
 
-@pytest.mark.slow("src/coterie/replication")
 def test_quorums_overlap_in_universes_of_faults() -> None:
     command = [sys.executable, "-m", "coterie", "sim", str(Path(__file__).with_name("quorums.py"))]
     command += ["--nodes=5", "--time=6s", "--intensity=10", "--universes=4", "--jobs=1", "--shrink=0"]

@@ -15,8 +15,6 @@ from test_replica_disks import fail_from
 from coterie import App, Counter, Record, RemoveWinsSet
 from coterie.state.merged import backup
 
-pytestmark = pytest.mark.slow("src/coterie/replication", "src/coterie/crdt")
-
 
 class Post(Record):
     likes: Counter

@@ -73,7 +73,6 @@ def left_out(
     return sizes
 
 
-@pytest.mark.slow("src/coterie/resilience", "src/coterie/services", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("broken", [2, 3, 4, 5])
 def test_at_most_half_are_left_out(monkeypatch: pytest.MonkeyPatch, broken: int) -> None:
     assert max(left_out(monkeypatch, broken=broken)) == len(NODES) // 2

@@ -34,7 +34,6 @@ def after_ten_seconds(storms: ModuleType, course: object) -> list[float]:
     return course.goodput[int(storms.CAUSE_S[1]) + 10 :]  # type: ignore[attr-defined, no-any-return]
 
 
-@pytest.mark.slow("examples", "src/coterie/resilience", "src/coterie/testing/simulation")
 def test_without_bounds_it_stays_when_its_cause_is_gone(
     storms: ModuleType, courses: Mapping[str, object]
 ) -> None:
@@ -44,7 +43,6 @@ def test_without_bounds_it_stays_when_its_cause_is_gone(
     assert storms.recovered_after_s(course) is None
 
 
-@pytest.mark.slow("examples", "src/coterie/resilience", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("variant", ["both", "limit of the service"])
 def test_with_them_it_is_over_within_ten_seconds(
     storms: ModuleType, courses: Mapping[str, object], variant: str
@@ -54,7 +52,6 @@ def test_with_them_it_is_over_within_ten_seconds(
     assert min(after_ten_seconds(storms, course)) >= 0.95
 
 
-@pytest.mark.slow("examples", "src/coterie/resilience", "src/coterie/testing/simulation")
 def test_with_a_budget_alone_it_is_over_when_the_queue_is(
     storms: ModuleType, courses: Mapping[str, object]
 ) -> None:
@@ -65,13 +62,11 @@ def test_with_a_budget_alone_it_is_over_when_the_queue_is(
     assert storms.recovered_after_s(course) is not None
 
 
-@pytest.mark.slow("examples", "src/coterie/resilience", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("seed", [2, 3, 4])
 def test_other_universes_recover_as_well(storms: ModuleType, seed: int) -> None:
     assert storms.recovered_after_s(storms.storm(storms.PROTECTED, seed=seed)) <= 10
 
 
-@pytest.mark.slow("examples", "src/coterie/resilience", "src/coterie/testing/simulation")
 def test_the_command_shows_it(storms: ModuleType, courses: Mapping[str, object]) -> None:
     picture = ET.fromstring(storms.plot(courses))
     assert len(picture.findall("{*}polyline")) == 2 * len(courses), (

@@ -77,7 +77,6 @@ HEALTHY: dict[str, float] = {}
 SLOW = {"b": 10.0}
 
 
-@pytest.mark.slow("src/coterie/resilience", "src/coterie/services", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("policy", [Policy(), Policy(hedge=Hedge())], ids=["default", "hedged"])
 @pytest.mark.parametrize("slow", [SLOW, {"b": 100.0}], ids=["ten times", "a hundred times"])
 def test_one_slow_node_of_five_costs_less_than_a_tenth(policy: Policy, slow: dict[str, float]) -> None:
@@ -85,7 +84,6 @@ def test_one_slow_node_of_five_costs_less_than_a_tenth(policy: Policy, slow: dic
     assert p99(latencies_s(slow, balancer=PowerOfTwo(), policy=policy)) < 1.1 * healthy_s
 
 
-@pytest.mark.slow("src/coterie/resilience", "src/coterie/services", "src/coterie/testing/simulation")
 @pytest.mark.parametrize("balancer", [RoundRobin(), LeastRequests()], ids=["round robin", "least requests"])
 def test_balancers_that_do_not_look_at_latency_cost_more(balancer: Balancer) -> None:
     """So the test above can fail."""
@@ -109,7 +107,6 @@ def test_refusals_that_taught_nothing_would_be_noticed(monkeypatch: pytest.Monke
         latencies_s({}, balancer=PowerOfTwo(), policy=Policy(), full="b")
 
 
-@pytest.mark.slow("src/coterie/resilience", "src/coterie/services", "src/coterie/testing/simulation")
 def test_hedges_that_taught_nothing_would_cost_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """A mutant: what a hedge has overtaken is not counted as slow, and goes on getting calls."""
     monkeypatch.setattr(Router, "outrun", lambda self, peer, now, took_s: None)

@@ -12,8 +12,6 @@ from kill_scenarios import MUTANTS, SCENARIOS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow("src/coterie/security")
-
 
 def universes(victim: str, *, mutant: bool) -> Any:
     target = Target(

@@ -5,13 +5,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import pytest
-
 from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, Trial
 
 
-@pytest.mark.slow("src/coterie/security", "src/coterie/state", "src/coterie/topics")
 def test_no_rent_is_lost_or_booked_for_another_tenant() -> None:
     trial = Trial(app="landlord:app", faults=("crash", "pause", "partition", "engine"), duration_s=30)
     campaign = Campaign(trial, path=(str(Path(__file__).parent), *sys.path), seeds=range(4), jobs=1)

@@ -41,7 +41,6 @@ STORMS = (
     batches_in_a_storm,
 )
 SEEDS = range(6)
-SLOW = pytest.mark.slow("src/coterie/state")
 
 
 @pytest.mark.parametrize(
@@ -64,14 +63,12 @@ def test_the_promise_holds(scenario: Any) -> None:
         simulate(scenario, seed)
 
 
-@SLOW
 @pytest.mark.parametrize("scenario", STORMS)
 def test_the_promise_holds_in_a_storm(scenario: Any) -> None:
     for seed in SEEDS:
         simulate(scenario, seed)
 
 
-@SLOW
 def test_a_node_may_die_at_every_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index_binding, "_PAGE", 2)
     seed = 1
@@ -86,7 +83,6 @@ def test_a_lookup_refuses_to_scan_a_large_map(monkeypatch: pytest.MonkeyPatch) -
         simulate(rolling_upgrade)
 
 
-@SLOW
 @pytest.mark.parametrize(
     ("scenario", "safeguard"),
     [

@@ -11,8 +11,6 @@ from attack_scenarios import MUTANTS
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp")
-
 
 def universe(seed: int, scenario: str, *arguments: object) -> Any:
     file = Path(__file__).with_name("attack_scenarios.py")

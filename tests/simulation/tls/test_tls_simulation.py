@@ -10,7 +10,6 @@ import pytest
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 
-@pytest.mark.slow("src/coterie/security", "src/coterie/engines/tcp", "src/coterie/node")
 @pytest.mark.parametrize(
     ("scenario", "universes", "verdict"),
     [

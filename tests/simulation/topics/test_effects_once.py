@@ -22,7 +22,6 @@ from simulation.topics.virtual import (
 from coterie import App, Retry, Transaction
 from coterie.ports.log import Record
 
-slow = pytest.mark.slow("src/coterie/topics", "src/coterie/sharding", "src/coterie/state")
 KINDS = ("transaction", "blind", "plain", "batch", "unordered")
 POISON = 4
 KEYS = 3
@@ -123,13 +122,12 @@ def storm(kind: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 15), marks=slow)], ids=["few", "more"])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 15))], ids=["few", "more"])
 def test_under_lost_answers_late_writes_pauses_and_kills(kind: str, seeds: range) -> None:
     for seed in seeds:
         storm(kind, seed)
 
 
-@slow
 @pytest.mark.parametrize("kind", ["transaction", "plain"])
 def test_with_a_kill_after_each_write(kind: str) -> None:
     writes = simulate(partial(play, kind, 12, {}.get))
@@ -164,7 +162,6 @@ SHOWN_BY = {
 """The kind of handler that needs each safeguard."""
 
 
-@slow
 @pytest.mark.parametrize("safeguard", SHOWN_BY)
 def test_a_missing_safeguard_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):

@@ -17,8 +17,6 @@ HERE = Path(__file__).parent
 PATH = (str(HERE.parent / "program" / "programs"), str(HERE.parents[2] / "examples"), *sys.path)
 FAULTS = ("crash", "pause", "scale", "partition", "engine")
 
-pytestmark = pytest.mark.slow("examples", "src/coterie/topics", "src/coterie/testing/simulation")
-
 
 @pytest.mark.parametrize(("app", "universes"), [("courier:app", 8), ("fraud:app", 3)])
 def test_topics_keep_their_promises(app: str, universes: int) -> None:

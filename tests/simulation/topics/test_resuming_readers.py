@@ -6,7 +6,6 @@ import asyncio
 import random
 from contextlib import suppress
 
-import pytest
 from safeguards import switch_off
 
 from coterie import App, CoterieError, Event
@@ -14,8 +13,6 @@ from coterie.events.reading import Position
 from coterie.testing.simulation import Request, Target, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
-
-pytestmark = pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/topics")
 
 NODES, KEYS, EVENTS = ("a", "b"), "adg", 25
 

@@ -10,8 +10,6 @@ import pytest
 
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow("src/coterie/topics", "src/coterie/state")
-
 RACES = (
     "views: a standby stays behind",
     "views: the live version stops",

@@ -15,7 +15,6 @@ QUEUES = Path(__file__).parent / "queue_scenarios.py"
 OWNERSHIP = Path(__file__).parent / "ownership_scenarios.py"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 def test_every_trip_completes_or_is_undone() -> None:
     trips = 0
     for result in explore_pinned(
@@ -32,7 +31,6 @@ def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) 
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 @pytest.mark.parametrize(
     ("safeguard", "scenario"),
     [
@@ -51,14 +49,12 @@ def test_a_missing_safeguard_is_found(safeguard: str, scenario: str) -> None:
         found.close()  # type: ignore[attr-defined]
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
     requests = [Request(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 @pytest.mark.parametrize("safeguard", ["workflows: check of a queue's places", "workflows: freeing places"])
 def test_a_queue_without_a_safeguard_is_found(safeguard: str) -> None:
     requests = [Request(seed=seed) for seed in range(10)]
@@ -69,14 +65,12 @@ def test_a_queue_without_a_safeguard_is_found(safeguard: str) -> None:
         found.close()  # type: ignore[attr-defined]
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_runs_change_hands_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
-@pytest.mark.slow("src/coterie/testing/simulation", "src/coterie/workflows")
 @pytest.mark.parametrize(
     ("safeguard", "name"),
     [

@@ -52,7 +52,6 @@ def extend(cart: AddWinsSet[str]) -> None:
 """
 
 
-@pytest.mark.slow("src/coterie/crdt", "src/coterie/replication")
 @pytest.mark.parametrize("checker", [["mypy", "--strict"], ["basedpyright", "--pythonpath", sys.executable]])
 def test_exactly_the_wrong_lines_are_reported(checker: list[str], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
