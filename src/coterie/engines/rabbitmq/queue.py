@@ -34,6 +34,8 @@ __all__ = ["AmqpQueue", "open_topic"]
 
 _HEARTBEAT_S = 10
 _PROBE_S = 5.0
+_IDLE_PROBES = 6
+"""After so many probes without a message, a consumer starts over even if the broker counts it."""
 _CLOSE_S = 2.0
 _MAX_CONFIRMED = 10_000
 _CONSUMER = "coterie"
@@ -144,6 +146,9 @@ class AmqpQueue:
         self._channel: AbstractChannel | None = None
         self._changed = asyncio.Event()
         self._unreadable = ""
+        self._idle_probes = 0
+        self._holds_some = False
+        """Whether `acknowledge` has left messages on this channel."""
 
     async def check(self) -> None:
         channel = await self._sender.open()
@@ -190,11 +195,16 @@ class AmqpQueue:
                 await self._probe()
 
     async def _probe(self) -> None:
-        """Start over if the queue has no consumer: RabbitMQ 3.10 deletes quorum queues without notice."""
+        """Start over if nothing may come any more: RabbitMQ 3.10 deletes quorum queues without notice.
+
+        If the queue is declared again at once, the broker may even count a consumer that gets nothing.
+        """
         if self._channel is not None:
             async with self._receiver.guarded():
                 state = await self._channel.queue_declare(self._config.queue, passive=True)
-            if not state.consumer_count:
+            self._idle_probes += 1
+            idle = self._idle_probes >= _IDLE_PROBES and not (self._holds_some or self._returned)
+            if not state.consumer_count or (idle and not self._arrived):
                 await self.release()
 
     async def _consume(self, prefetch: int) -> None:
@@ -222,6 +232,7 @@ class AmqpQueue:
                 delivery.body, delivery.header.properties, delivery.routing_key or "", self._config.key_header
             )
             self._arrived.append((delivery.delivery_tag or 0, message))
+            self._idle_probes = 0
             self._changed.set()
 
     def _cancelled(self, _frame: object) -> None:
@@ -241,6 +252,7 @@ class AmqpQueue:
 
     async def acknowledge(self, *, leave: Collection[Message] = ()) -> None:
         returned, self._returned = self._returned, []
+        self._holds_some |= bool(leave)
         async with self._receiver.guarded():
             for tag, message in returned:
                 if self._channel is not None and message not in leave:
@@ -256,6 +268,7 @@ class AmqpQueue:
     async def release(self) -> None:
         channel = self._channel
         self._channel, self._consuming, self._arrived, self._returned = None, False, [], []
+        self._idle_probes, self._holds_some = 0, False
         self._changed.set()
         try:
             if channel is not None:

@@ -1,4 +1,4 @@
-"""`Agenda`: when to look at the reminders of one partition. No I/O."""
+"""`Agenda`: when to look at the reminders of one partition."""
 
 from __future__ import annotations
 
