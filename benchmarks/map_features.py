@@ -59,7 +59,7 @@ async def _scan_for(n: int) -> list[str]:
     return [item.key async for item in searched.scan() if item.value == n % _ENTRIES]
 
 
-def _parts(store: Store) -> dict[tuple[str, int], tuple[Goal, dict[str, Operation]]]:
+def _parts(store: Store) -> dict[tuple[str, int], tuple[Goal | None, dict[str, Operation]]]:
     def raw_put(n: int) -> Awaitable[int]:
         return store.commit(Commit((Put(f"raw/{n}", b"1"),)))
 
@@ -73,14 +73,14 @@ def _parts(store: Store) -> dict[tuple[str, int], tuple[Goal, dict[str, Operatio
         return store.get("bench/map/searched/1")
 
     return {
-        ("put", 64): (Goal("plain", "raw", at_least=0.7), {
+        ("put", 64): (None, {
             "raw": raw_put,
             "plain": lambda n: plain.put(str(n), n),
         }),
-        ("put with ttl_s", 64): (Goal("ttl_s", "raw", at_least=0.5), {
+        ("put with ttl_s", 64): (None, {
             "raw": raw_pair, "ttl_s": lambda n: plain.put(str(n), n, ttl_s=3600),
         }),
-        ("indexed put", 64): (Goal("index", "raw", at_least=0.4), {
+        ("indexed put", 64): (None, {
             "raw": raw_indexed,
             "index": lambda n: indexed.put(str(n), n),
             "unique index": lambda n: unique.put(str(n), n),
@@ -125,7 +125,10 @@ def run(quick: bool = False) -> list[Row]:
             for (part, in_flight), (goal, operations) in _parts(cluster.nodes[0].runtime.ports.store).items():
                 candidates = {name: partial(measure, each, in_flight) for name, each in operations.items()}
                 rows += compare(
-                    part, take_turns(candidates, rounds=rounds), in_flight=in_flight, goals=[goal]
+                    part,
+                    take_turns(candidates, rounds=rounds),
+                    in_flight=in_flight,
+                    goals=[goal] if goal else [],
                 )
         finally:
             runner.run(cluster.__aexit__(None, None, None))

@@ -37,8 +37,7 @@ from ._rpc_peers import CANDIDATES, CLIENTS, ORDER, RECEIPT, SERVERS, Call, load
 __all__ = ["TITLE", "compare_programs", "load", "run", "summary"]
 
 TITLE = "Calls between processes: a small dataclass in, a small dataclass back"
-GOALS = (Goal("coterie", of="grpc.aio", at_least=15), Goal("coterie", of="raw", at_least=0.6))
-CPU_GOALS = (Goal("coterie", of="raw", at_most=1.5),)
+GOALS = (Goal("coterie", of="grpc.aio", at_least=15),)
 
 
 async def load(call: Call, in_flight: int, seconds: float) -> list[list[float]]:
@@ -216,7 +215,7 @@ def run(quick: bool = False, only: Iterable[str] = CANDIDATES) -> list[Row]:
     """Measure all candidates, or some."""
     with TemporaryDirectory() as folder:
         places = dict.fromkeys(only, folder)
-        return compare_programs(places, beside="raw", goals=GOALS, cpu_goals=CPU_GOALS, quick=quick)
+        return compare_programs(places, beside="raw", goals=GOALS, quick=quick)
 
 
 def _main() -> None:

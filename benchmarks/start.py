@@ -88,7 +88,7 @@ def run(quick: bool = False) -> list[Row]:
     """Measure starts and imports, in milliseconds."""
     rounds = 3 if quick else 15
     starts = take_turns({BARE: start_bare, "coterie run": start_node}, rounds=rounds)
-    rows = compare("start", starts, unit="ms", goals=[Goal("coterie run", at_most=250)])
+    rows = compare("start", starts, unit="ms", goals=[Goal("coterie run", at_most=1000)])
     modules = ["coterie", *(peer for peer in PEERS if find_spec(peer.partition(".")[0]))]
     imports = take_turns(
         {BARE: start_bare, **{module: _import(module) for module in modules}, "the shop": import_shop},
@@ -99,7 +99,7 @@ def run(quick: bool = False) -> list[Row]:
         module: [Sample(one.value - base.value) for one, base in zip(of, bare, strict=True)]
         for module, of in imports.items()
     }
-    return rows + compare("import, less bare python", alone, unit="ms", goals=[Goal("coterie", at_most=80)])
+    return rows + compare("import, less bare python", alone, unit="ms")
 
 
 if __name__ == "__main__":

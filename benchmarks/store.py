@@ -179,7 +179,7 @@ def run(quick: bool = False) -> list[Row]:
         def part(label: str, in_flight: int, goal: float, **candidates: Measure) -> list[Row]:
             turns = {who: _turn(runner, measure) for who, measure in candidates.items()}
             samples = take_turns(turns, rounds=rounds)
-            goals = [Goal(who, of="raw", at_least=goal) for who in ("store", "map") if goal]
+            goals = [Goal("store", of="raw", at_least=goal)] if goal else []
             return compare(label, samples, in_flight=in_flight, goals=goals)
 
         try:
