@@ -163,7 +163,7 @@ class Publisher:
                 await self.publish_once(records[0], id_=id_, after_s=after_s)
             elif after_s or call.execution is not None:  # As a step, it happens once in an execution.
                 puts, partitions = zip(*[self.stage(record, after_s) for record in records], strict=True)
-                await commit_step(self._store, Commit(puts), None, f"publish {topic.name}")
+                await commit_step(self._store, Commit(puts), f"publish {topic.name}")
                 for partition in set(partitions):
                     self.wake(partition)
             else:

@@ -12,10 +12,17 @@ from coterie.testing import lab
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def outside() -> AsyncIterator[Accounts]:
-    async with lab.start("postgres", settings={"max_prepared_transactions": "20"}) as server:
-        with pytest.MonkeyPatch.context() as patch:
-            for database in (bank, vault):
-                patch.setenv(database.variable, at(server.url, database.name))
-            async with accounts(server.url) as found:
-                yield found
+async def served() -> AsyncIterator[tuple[str, Accounts]]:
+    async with (
+        lab.start("postgres", settings={"max_prepared_transactions": "20"}) as server,
+        accounts(server.url) as found,
+    ):
+        yield server.url, found
+
+
+@pytest.fixture
+def outside(served: tuple[str, Accounts], monkeypatch: pytest.MonkeyPatch) -> Accounts:
+    url, found = served
+    for database in (bank, vault):
+        monkeypatch.setenv(database.variable, at(url, database.name))
+    return found

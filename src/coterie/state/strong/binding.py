@@ -62,7 +62,8 @@ class MapBinding(Generic[V]):
                 f"a key of the map {self.values.name!r} must be a non-empty str, not {key!r}"
             )
         stored = self.prefix + key
-        self.operations.authorize(action, self.values.name, key)
+        if self.operations.has_rules:
+            self.operations.authorize(action, self.values.name, key)
         return stored
 
     def locate_prefix(self, prefix: str) -> str:

@@ -106,7 +106,7 @@ class Draft:
         if step is not None:
             commit = await step.add_to(commit, result, "" if decision is None else decision.id)
             fences = [*fences, step.owner]
-        fence = all_of(fences) if fences else None
+        fence = all_of(fences)
         if commit.puts or commit.deletes:
             return await commit_fenced(self.store, commit, fence)
         if fences or len(self.reads) > 1:

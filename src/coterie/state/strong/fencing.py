@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Sequence
 from typing import Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -35,10 +35,8 @@ Fencing: TypeAlias = HeldLease | Fence
 """What `fence=` takes: a lease, or its name and token as a `Fence` from `coterie.ports`."""
 
 
-def conditions(fence: Fencing | None) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:
+def conditions(fence: Fencing) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:
     """Return the checks and fences that a commit under `fence` must have."""
-    if fence is None:
-        return (), ()
     if isinstance(fence, Fence):
         return (), (fence,)
     return fence.checks, fence.fences
@@ -51,26 +49,28 @@ class _Several(msgspec.Struct, frozen=True):
     fences: tuple[Fence, ...]
 
 
-def all_of(leases: Iterable[Fencing | None]) -> Fencing | None:
-    """Return a lease that is held for as long as all of `leases` are."""
+def all_of(leases: Sequence[Fencing]) -> Fencing | None:
+    """Return a lease that is held for as long as all of `leases` are; None if there are none."""
+    if len(leases) < 2:
+        return leases[0] if leases else None
     every = [conditions(lease) for lease in leases]
     checks = tuple(dict.fromkeys(check for checks, _ in every for check in checks))
     fences = tuple(dict.fromkeys(fence for _, fences in every for fence in fences))
-    return _Several(checks, fences) if checks or fences else None
+    return _Several(checks, fences)
 
 
-async def commit_step(store: Store, commit: Commit, fence: Fencing | None, name: str) -> int:
-    """Commit under `fence`, and within an execution only once; return the revision.
+async def commit_step(store: Store, commit: Commit, name: str) -> int:
+    """Commit, and within an execution only once; return the revision.
 
     `name` says in the journal of the execution what the commit does.
     """
     step = await current_step(name)
-    if step is not None:
-        if step.result is not None:
-            current().acted = True
-            return step.version
-        commit, fence = await step.add_to(commit), all_of((fence, step.owner))
-    return await commit_fenced(store, commit, fence)
+    if step is None:
+        return await commit_fenced(store, commit, None)
+    if step.result is None:
+        return await commit_fenced(store, await step.add_to(commit), step.owner)
+    current().acted = True
+    return step.version
 
 
 async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:

@@ -174,7 +174,8 @@ class Layout:
             if self.tags and self._now() >= self._renew_at:
                 await unapplied(self.refresh())  # A tag that was withdrawn must not refuse the commit.
             seen, expires_at, began = self.unchanged, self._expires_at, self._now()
-            sent = await self._amended(commit)
+            max_keys = self.guarantees.max_commit_keys
+            sent = await self._amender.amend(commit, self.tags, max_keys) if self.tags else commit
             writes = len(sent.puts) + len(sent.deletes)
             if writes < 2 and began < self._renew_at:
                 break
@@ -198,11 +199,6 @@ class Layout:
         if self._now() >= expires_at:
             await self._validate_late(sent, seen)
         return revision
-
-    async def _amended(self, commit: Commit) -> Commit:
-        if not self.tags:
-            return commit
-        return await self._amender.amend(commit, self.tags, self.guarantees.max_commit_keys)
 
     async def _retry(self, error: Conflict, commit: Commit, sent: Commit, attempts: Attempts | None) -> int:
         """Commit again if only checks that the amender added have failed. Otherwise raise."""
