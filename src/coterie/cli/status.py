@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from ..node import App, NodeConfig, NodeStatus
 from .generator import Program, command
 from .options import connected, no_node, run_async
-from .output import Row, advise, echo, print_json, print_rows
+from .output import Row, advise, echo, print_json, print_rows, span
 
 __all__ = ["block_lines", "show_status"]
 
@@ -44,11 +44,12 @@ async def _ask(app: App, config: NodeConfig) -> list[NodeStatus]:
 
 def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> Row:
     member, facts = status.member, status.facts
+    up_s = max(0.0, time.time() - member.started)
     return {
         "node": member.name,
         "state": member.state,
         "answers": ("yes", "green") if facts is not None else (f"no: {status.error}", "red"),
-        "up_s": time.time() - member.started,
+        "up": f"{up_s:.0f} s" if up_s < 120 else span(up_s),
         "calls": facts and facts.calls,
         "under_way": facts and facts.pending,
         "suspicion": _suspicion(status, statuses),
