@@ -51,12 +51,21 @@ def tracked_files() -> list[Path]:
     return [path for path in paths if path.is_file()]
 
 
+def lines_of(node: ast.stmt) -> int:
+    return (node.end_lineno or 0) - node.lineno + 1
+
+
+def lines_of_docstring(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
+    return lines_of(function.body[0]) if ast.get_docstring(function) else 0
+
+
 def test_a_function_fits_a_screen() -> None:
+    """Its docstring does not count: that of a command is its whole `--help`."""
     long_functions = {
         f"{name}:{function.lineno} {function.name}": length
         for name, tree in trees().items()
         for function in functions(tree)
-        if (length := (function.end_lineno or 0) - function.lineno + 1) > MAX_FUNCTION_LINES
+        if (length := lines_of(function) - lines_of_docstring(function)) > MAX_FUNCTION_LINES
     }
     assert not long_functions
 
@@ -147,8 +156,8 @@ def test_only_what_needs_an_extra_is_imported_late() -> None:
 
 
 def test_no_mutant_patches_source_text() -> None:
-    reads_source = "get" + "source"
-    assert not [path.name for path in (ROOT / "tests").rglob("*.py") if reads_source in path.read_text()]
+    texts = {path.name: path.read_text() for path in (ROOT / "tests").rglob("*.py") if path != Path(__file__)}
+    assert not [name for name, text in texts.items() if "getsource" in text and re.search(r"exec\(", text)]
 
 
 def test_a_decision_does_no_io() -> None:

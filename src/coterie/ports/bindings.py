@@ -29,8 +29,9 @@ class Bindings:
 
     def __getitem__(self, key: Key[T]) -> T:
         """Return the entry. Raises `NotRunning` if there is none, or what `refuse` was given."""
-        if (found := self.get(key)) is not None:
-            return found
+        if (found := self._entries.get(key)) is not None:
+            return cast("T", found)
+        self.get(key)  # It may refuse.
         if isinstance(key, tuple):
             raise NotRunning(
                 f"{key[1]!r} is not declared by the app that runs here",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -128,3 +129,14 @@ async def test_errors_of_steps_are_answers_however_large_or_rude() -> None:
     with pytest.raises(RemoteError, match="SystemExit: enough"):
         await left()
     assert await one_branch() == 4
+
+
+@app.workflow
+async def complains() -> int:
+    logging.getLogger("shop").error("the courier is late")
+    return await step(double, 2)
+
+
+@on_cluster(app)
+async def test_it_is_no_mistake_to_log_an_error_in_a_body() -> None:
+    assert await complains() == 4
