@@ -13,10 +13,10 @@ from functools import partial
 from typing import TypeAlias
 
 import pytest
+from virtual import simulate
 
 from coterie import Actor, App, Tick, Unavailable, step
 from coterie.testing import Cluster
-from simulation.topics.virtual import simulate
 
 Function: TypeAlias = Callable[[], Awaitable[object]]
 

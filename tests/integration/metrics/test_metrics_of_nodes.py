@@ -20,7 +20,7 @@ import pytest
 from measured_shop import Shop, SoldOut, app, orders, running, shop, until, value, work
 from msgspec.structs import replace
 from rich.console import Console
-from simulation.topics.virtual import simulate
+from virtual import simulate
 
 from coterie import App, CoterieError
 from coterie.cli.top import screen

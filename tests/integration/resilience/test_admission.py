@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from resilience_place import calling, eventually, samples, waiting
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App, Outcome, Overloaded, Policy, limit
 from coterie.calls.resilience import QueueConfig

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 from resilience_place import calling, counted, eventually
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import (
     App,

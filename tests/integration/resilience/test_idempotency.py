@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from resilience_place import calling, eventually
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import (
     App,

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 from resilience_place import calling
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import (
     App,

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 from resilience_place import calling, eventually, waiting
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App, Outcome, Overloaded, Policy, Retry, priority
 from coterie.calls.resilience import AdaptiveLimitConfig, QueueConfig, RetryBudgetConfig

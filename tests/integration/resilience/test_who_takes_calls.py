@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 from resilience_place import calling, eventually
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App
 from coterie.calls.resilience import Balancer, LeastRequests, Local, Weighted

@@ -5,7 +5,7 @@ import functools
 from dataclasses import dataclass, field
 from typing import Any
 
-from simulation.topics.virtual import FaultyCluster, simulate, until
+from virtual import FaultyCluster, simulate, until
 
 from coterie import Actor, App, reentrant
 from coterie.gateway.admin import actors as admin

@@ -8,8 +8,8 @@ import pytest
 from actor_kit import ActorCluster, Notes, Pads, outcomes, virtual
 from msgspec.structs import replace
 from safeguards import fails_without
-from simulation.topics.virtual import Fault
 from stores import IgnoresChecks
+from virtual import Fault
 
 from coterie import Actor, App, CoterieError, Outcome, Unavailable, deadline, step
 from coterie.node import connect

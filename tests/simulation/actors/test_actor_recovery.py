@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from actor_kit import ActorCluster, Refused, outcomes, virtual
 from safeguards import fails_without
-from simulation.topics.virtual import Fault
+from virtual import Fault
 
 from coterie import (
     Actor,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from safeguards import fails_without
-from simulation.topics.virtual import Fault, FaultyCluster, simulate, virtual
 from stores import IgnoresChecks, WrappedStore
+from virtual import Fault, FaultyCluster, simulate, virtual
 
 from coterie import (
     App,

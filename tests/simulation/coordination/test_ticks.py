@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from safeguards import fails_without
-from simulation.topics.virtual import Fault, FaultyCluster, simulate, until, virtual
 from stores import IgnoresChecks
+from virtual import Fault, FaultyCluster, simulate, until, virtual
 
 from coterie import App, Fenced, JobPolicy, Tick
 from coterie.errors import InvalidConfiguration

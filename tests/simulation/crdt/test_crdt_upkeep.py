@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from crdt_nodes import Clashing, New, Nodes, Old
 from safeguards import fails_without
-from simulation.topics.virtual import simulate, until
+from virtual import simulate, until
 
 from coterie import AddWinsSet, Counter, Register, RemoveWinsSet
 from coterie.errors import InvalidConfiguration

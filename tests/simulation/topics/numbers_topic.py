@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from simulation.topics.virtual import Fault
+from virtual import Fault
 
 from coterie import App, Event, Topic
 from coterie.ports.system import SystemClock

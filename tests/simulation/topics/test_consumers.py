@@ -14,8 +14,8 @@ import pytest
 from msgspec.structs import replace
 from safeguards import fails_without, without
 from simulation.topics.numbers_topic import DAY_S, WrongClock, collect, declare, values
-from simulation.topics.virtual import FaultyCluster, entries, until, virtual
 from stores import WrappedStore
+from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Event, Fenced, InvalidArgument, Overloaded, Retry, Transaction, Unavailable
 from coterie.errors import InvalidConfiguration

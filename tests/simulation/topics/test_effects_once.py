@@ -12,7 +12,7 @@ import pytest
 from msgspec import msgpack
 from safeguards import fails_without, without
 from simulation.topics.numbers_topic import by_chance
-from simulation.topics.virtual import (
+from virtual import (
     Fault,
     FaultyCluster,
     simulate,

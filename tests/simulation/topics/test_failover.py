@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from safeguards import fails_without
-from simulation.topics.virtual import FaultyCluster, simulate, until
+from virtual import FaultyCluster, simulate, until
 
 from coterie import App, Event, Transaction
 from coterie.gateway.admin.topics import topics

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from safeguards import fails_without, without
 from simulation.topics.numbers_topic import DAY_S, WrongClock, by_chance, collect, declare, values
 from simulation.topics.test_effects_once import slow
-from simulation.topics.virtual import FaultyCluster, entries, simulate, until, virtual
 from stores import IgnoresChecks, WrappedStore
 from unit.topics.test_moved_topics import node
+from virtual import FaultyCluster, entries, simulate, until, virtual
 
 from coterie import CoterieError, Event, Retry, Transaction, Tumbling
 from coterie.engines.memory.engine import MemoryEngine

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from safeguards import switch_off
-from simulation.topics.virtual import entries, on_cluster
+from virtual import entries, on_cluster
 
 from coterie import App, Sliding, Transaction, Tumbling, Unavailable
 from coterie.testing import Cluster

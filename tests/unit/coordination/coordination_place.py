@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from functools import wraps
 from typing import Any
 
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App
 from coterie.engines.memory.network import MemoryNetwork

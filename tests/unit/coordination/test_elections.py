@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from coordination_place import Place, app, in_memory, on, start, until
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App, Lease
 from coterie.errors import InvalidConfiguration

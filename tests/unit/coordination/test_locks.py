@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from coordination_place import LEASE_S, Place, app, in_memory, numbers, on, start, until
 from safeguards import without
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import CoterieError, Lease, deadline
 from coterie.errors import (

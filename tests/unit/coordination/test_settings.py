@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from coordination_place import until
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App
 from coterie.calls.services import Instance

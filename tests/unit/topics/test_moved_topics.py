@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App, Event, Transaction, Unavailable
 from coterie.engines.memory.engine import MemoryEngine

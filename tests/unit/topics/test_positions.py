@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from safeguards import without
 from simulation.topics.numbers_topic import declare
-from simulation.topics.virtual import FaultyCluster, virtual
+from virtual import FaultyCluster, virtual
 
 from coterie import App, Transaction
 

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec import msgpack
 from simulation.topics.numbers_topic import WrongClock, collect, declare
-from simulation.topics.virtual import FaultyCluster, virtual
+from virtual import FaultyCluster, virtual
 
 from coterie import App, Event, InvalidArgument, Transaction
 from coterie.engines.memory.engine import MemoryEngine

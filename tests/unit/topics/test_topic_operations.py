@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import pytest
 from safeguards import fails_without
-from simulation.topics.virtual import FaultyCluster, entries, until, virtual
+from virtual import FaultyCluster, entries, until, virtual
 
 from coterie import App, Event, Retry, Transaction, Unavailable
 from coterie.events.rewinding import plan_rewind, rewind

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from simulation.topics.virtual import on_cluster, until
+from virtual import on_cluster, until
 
 from coterie import App, Event, InvalidArgument, Retry, Transaction, Unavailable
 from coterie.errors import InvalidConfiguration

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 from safeguards import without
-from simulation.topics.virtual import on_cluster, simulate, until, virtual
 from stores import WrappedStore
+from virtual import on_cluster, simulate, until, virtual
 
 from coterie import App, Cancelled, Conflict, Parked, RemoteError, Retry, Unavailable, gather, step, wait_for
 from coterie.errors import NotFound, Outcome

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from safeguards import without
-from simulation.topics.virtual import virtual
+from virtual import virtual
 
 from coterie import App, InvalidArgument, Transaction, gather, sleep, step, wait_for
 from coterie.testing import run_workflow

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from simulation.topics.virtual import on_cluster
+from virtual import on_cluster
 
 from coterie import App, Parked, RemoteError, Retry, Workflow, gather, sleep, step
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from safeguards import without
-from simulation.topics.virtual import deploy, entries, on_cluster, virtual
+from virtual import deploy, entries, on_cluster, virtual
 
 from coterie import App, EncryptionKeys, Parked, step, wait_for
 from coterie.errors import CorruptData, InvalidConfiguration, TooLarge

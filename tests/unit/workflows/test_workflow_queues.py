@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from safeguards import without
-from simulation.topics.virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
+from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
 from coterie import App, Cancelled, Parked, sleep, step, wait_for
 from coterie.errors import InvalidArgument, InvalidConfiguration

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from simulation.topics.virtual import simulate
+from virtual import simulate
 
 from coterie import App, EncryptionKeys, gather, now, patched, sleep, step, wait_for
 from coterie.errors import CorruptData, InvalidArgument

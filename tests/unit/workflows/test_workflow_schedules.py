@@ -6,7 +6,7 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from simulation.topics.virtual import on_cluster, until, virtual
+from virtual import on_cluster, until, virtual
 
 from coterie import App, step
 from coterie.errors import InvalidArgument, InvalidConfiguration

@@ -6,7 +6,7 @@ import asyncio
 from datetime import datetime, timedelta
 
 import pytest
-from simulation.topics.virtual import entries, on_cluster, virtual
+from virtual import entries, on_cluster, virtual
 
 from coterie import (
     App,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from simulation.topics.virtual import deploy, virtual
+from virtual import deploy, virtual
 
 from coterie import App, Parked, patched, step, wait_for
 from coterie.errors import InvalidConfiguration

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from simulation.topics.virtual import on_cluster, until, virtual
+from virtual import on_cluster, until, virtual
 
 from coterie import (
     App,
