@@ -157,7 +157,7 @@ def test_only_what_needs_an_extra_is_imported_late() -> None:
 
 def test_no_mutant_patches_source_text() -> None:
     texts = {path.name: path.read_text() for path in (ROOT / "tests").rglob("*.py") if path != Path(__file__)}
-    assert not [name for name, text in texts.items() if "getsource" in text and re.search(r"exec\(", text)]
+    assert not [name for name, text in texts.items() if "getsource" in text and re.search(r"\bexec\(", text)]
 
 
 def test_a_decision_does_no_io() -> None:

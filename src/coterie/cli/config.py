@@ -55,7 +55,7 @@ def _strangers(app: App) -> list[tuple[str, str]]:
     ]
     found = []
     for name in sorted(os.environ):
-        if name.startswith("COTERIE_") and name not in known:
+        if name.startswith("COTERIE_") and name not in known and not name.startswith("COTERIE_LAB_"):
             near = most_similar(name, known)
             found.append((name, f"did you mean {near}?" if near else "it has no effect"))
     return found

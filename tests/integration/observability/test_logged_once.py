@@ -139,7 +139,7 @@ async def test_background_work(way: str, through_service: bool, caplog: pytest.L
 async def test_a_broken_dispatcher_logs_never_or_twice(
     safeguard: str, way: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"coterie.{safeguard}", lambda *_: None)
+    monkeypatch.setattr(f"coterie.calls.{safeguard}", lambda *_: None)
     with pytest.raises(AssertionError):
         await test_whoever_calls(way, "plain", caplog)
 
