@@ -122,6 +122,7 @@ async def test_more_transactions_than_connections_wait_for_a_while(
         assert ended.count(None) >= 10
 
 
+@pytest.mark.servers("pgbouncer")
 async def test_a_pooler_may_give_each_transaction_another_connection(
     outside: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
