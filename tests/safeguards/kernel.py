@@ -11,6 +11,7 @@ from coterie.calls.services import Replies
 from coterie.kernel import Execution, Journal, StoreLease
 from coterie.kernel.partitions.groups import Ownership
 from coterie.ports.background import cancel_and_wait
+from coterie.ports.store import Commit
 from coterie.work.actors.activation import Activation
 from coterie.work.actors.turns import Turn
 from coterie.work.schedules import schedule
@@ -83,6 +84,12 @@ def never_take_over(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Replies, "_lease_for_claims", no_lease)
     patch.setattr(schedule, "decide", as_if_alive)
+
+
+@safeguard("ticks: one node decides")
+def decide_ticks_unchecked(patch: pytest.MonkeyPatch) -> None:
+    """A node writes the record of a schedule whatever it has become, so several nodes run one tick."""
+    patch.setattr(schedule, "Commit", lambda puts, deletes, _checks: Commit(puts, deletes))
 
 
 @safeguard("outliving the caller")

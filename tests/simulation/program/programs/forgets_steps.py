@@ -2,23 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from counters import booked as app
-
-from coterie.kernel.execution import Journal, Owner
+from safeguards import switch_off
 
 __all__ = ["app"]
 
-
-async def read(self: Journal) -> Mapping[str, Any]:
-    return {}
-
-
-def conditions(self: Journal, key: str) -> Owner:
-    return self.owner
-
-
-Journal.read = read  # type: ignore[method-assign]
-Journal.conditions = conditions  # type: ignore[method-assign]
+switch_off("journal")
