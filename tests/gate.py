@@ -12,10 +12,8 @@ A test with real servers is repeated once if it fails, and is then named as flak
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Generator
-from unittest.mock import patch
 
 import pytest
 
@@ -50,8 +48,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     """Hide from a test of `make test` the servers that it has not named, as a fresh machine would."""
     if item.get_closest_marker("engines") or item.get_closest_marker("integrations"):
         return (yield)
-    hidden = set(PROGRAMS) - servers_of(item)
-    with patch.dict(os.environ, {f"COTERIE_LAB_{name.upper()}": "needs-the-mark-servers" for name in hidden}):
+    with pytest.MonkeyPatch.context() as patch:
+        for name in set(PROGRAMS) - servers_of(item):
+            patch.setenv(f"COTERIE_LAB_{name.upper()}", "needs-the-mark-servers")
         return (yield)
 
 

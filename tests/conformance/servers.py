@@ -69,6 +69,7 @@ class Pooler:
         self._keeper = KeeperHandle()
 
     async def __aenter__(self) -> Self:
+        program = find("pgbouncer")  # First: a keeper that is never ended would hold up the run.
         await self._keeper.start()
         folder = Path(mkdtemp(prefix="coterie-pooler-"))
         await self._keeper.call("remove_at_end", path=str(folder))
@@ -82,7 +83,6 @@ class Pooler:
             "unix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
             "default_pool_size = 3\nmax_client_conn = 500\n"
         )
-        program = find("pgbouncer")
         await self._keeper.spawn(
             "pgbouncer",
             [str(program.path), str(folder / "pgbouncer.ini")],
