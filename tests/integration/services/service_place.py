@@ -1,146 +1,177 @@
-"""The same services in three places: in the caller's process, behind the memory wire, and behind TCP."""
+"""The same services in three places: on the caller's own node, behind the memory wire, and behind TCP."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
-from typing import Any, TypeVar, cast
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from typing import Any, TypeVar
 
-from coterie.calls.resilience import Policy
-from coterie.calls.services import (
-    Dispatcher,
-    ErrorRegistry,
-    ServiceBinding,
-    ServiceSpec,
-    describe,
-    make_client,
-)
-from coterie.calls.services.plans import Plans
+from msgspec.structs import replace
+from safeguards.wrapping import Altered
+
+from coterie import App, Policy
+from coterie.engines.memory.engine import MemoryEngine
 from coterie.engines.memory.network import MemoryNetwork
 from coterie.engines.tcp import TcpWire
-from coterie.kernel import Channels
-from coterie.kernel.membership import Endpoint
+from coterie.node import Node, NodeConfig, Ports, connect
+from coterie.ports.background import cancel_and_wait
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call, Metadata
-from coterie.ports.system import SystemEntropy
+from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.ports.wire import Handlers, Listener, Wire
 
-__all__ = ["PLACES", "Directory", "Place", "eventually", "open_place"]
+__all__ = ["PLACES", "Place", "eventually", "open_place"]
 
 PLACES = ("here", "memory", "tcp")
+CALLER = "caller"
 
 S = TypeVar("S")
 
 
-class Directory:
-    """A view of the cluster that tests change by hand."""
-
-    def __init__(self) -> None:
-        self.serving: Mapping[str, list[Endpoint]] = {}
-        self._changed = asyncio.Event()
-
-    async def wait_changed(self) -> None:
-        await self._changed.wait()
-
-    def changed(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
-
-    def add(self, service: str, node: str, address: str) -> None:
-        known = self.serving.get(service, [])
-        self.serving = {**self.serving, service: [*known, Endpoint(node, address)]}
-        self.changed()
-
-    def remove(self, node: str) -> None:
-        self.serving = {
-            service: [endpoint for endpoint in endpoints if endpoint.node != node]
-            for service, endpoints in self.serving.items()
-        }
-        self.changed()
-
-
 class Place:
-    """A caller, and nodes that host services for it: other nodes, or `here` the caller itself."""
+    """A caller, and nodes that host services for it: other nodes, or `here` the caller itself.
 
-    def __init__(self, kind: str, *, timeout_s: float = 20.0, patience_s: float = 2.0) -> None:
+    Each has an app of its own, so they can differ in their services and in the versions of those. No failure
+    is detected within a test: a node whose listener was closed stays a member, as one that has just died.
+    """
+
+    def __init__(self, kind: str, *, timeout_s: float = 20.0) -> None:
         self.kind = kind
-        self.errors = ErrorRegistry()
-        self.directory = Directory()
-        self.bindings = Bindings()
+        self.nodes: dict[str, Node] = {}
         self.listeners: dict[str, Listener] = {}
-        self.dispatchers: dict[str, Dispatcher] = {}
-        self.wires: list[Wire] = []
-        self._network = MemoryNetwork()
-        self._entropy = SystemEntropy()
-        self._timeout_s = timeout_s
-        self._patience_s = patience_s
-        self._specs: dict[type, ServiceSpec] = {}
-        self.channels = Channels(self.wire("caller"))
+        self._policy = Policy(timeout_s=timeout_s)
+        self._apps: dict[str, App] = {}
+        self._errors: list[type[Exception]] = []
+        self._clients: dict[type, Any] = {}
+        self._clock, self._entropy = SystemClock(), SystemEntropy()
+        self._engine, self._network = MemoryEngine(clock=self._clock), MemoryNetwork()
+        self._resources = AsyncExitStack()
+        self._resources.push_async_callback(self._engine.close)
+        self._call = Call(CALLER, Bindings())
+        """Of the test. It leads to the latest connection, or `here` to the latest node."""
+        self.wire = self._open_wire(CALLER)
+        """The caller's wire."""
 
-    @property
-    def remote(self) -> bool:
-        return self.kind != "here"
+    def app(self, node: str = CALLER) -> App:
+        """Return the app of a node. What it is to use must be declared before the node starts."""
+        name = CALLER if self.kind == "here" else node
+        if name not in self._apps:
+            app = self._apps[name] = App("place", policy=self._policy)
+            for cls in self._errors:
+                app.error(cls)
+        return self._apps[name]
 
-    def wire(self, node: str) -> Wire:
-        """Return a new wire, for a node of that name."""
-        wire: Wire = TcpWire(entropy=self._entropy) if self.kind == "tcp" else self._network.wire(node)
-        self.wires.append(wire)
-        return wire
-
-    def spec(self, cls: type) -> ServiceSpec:
-        if cls not in self._specs:
-            self._specs[cls] = describe(cls)
-        return self._specs[cls]
+    def declare_errors(self, *classes: type[Exception]) -> None:
+        """Declare exceptions in all apps."""
+        self._errors += classes
+        for app in self._apps.values():
+            for cls in classes:
+                app.error(cls)
 
     async def serve(self, instance: S, *, node: str = "callee") -> S:
-        """Host a service, and return a client of it."""
-        spec = self.spec(type(instance))
-        dispatcher = self.dispatchers[node] = Dispatcher(
-            node, {spec.name: spec}, {spec.name: instance}, bindings=self.bindings, errors=self.errors
-        )
-        if self.remote:
-            await self.listen(spec.name, dispatcher.handlers(), node=node)
-            return self.client(type(instance))
-        return self.client(type(instance), dispatcher)
+        """Start a node that hosts a service, and return a client of it."""
+        if self.kind != "here":
+            await self.host(instance, node=node)
+            return await self.client(type(instance))
+        app = self.app()
+        client: S = app.client(app.service(_class_that_makes(instance)))
+        if CALLER in self.nodes:
+            await self.nodes[CALLER].close()
+        self._lead_to((await self._start(CALLER)).call)
+        return client
 
-    async def listen(self, service: str, handlers: Handlers, *, node: str) -> Listener:
-        """Let `node` answer calls to `service` with `handlers`."""
-        free = "127.0.0.1:0" if self.kind == "tcp" else "memory:0"
-        listener = self.listeners[node] = await self.wire(node).listen(free, handlers)
-        self.directory.add(service, node, listener.address)
-        return listener
+    async def host(self, instance: object, *, node: str, impostor: Handlers | None = None) -> None:
+        """Start another node that offers a service. An `impostor` gets its calls instead of `instance`."""
+        self.app(node).service(_class_that_makes(instance))
+        await self._start(node, impostor)
+        if self._clients:
+            await eventually(lambda: node in self._offering(type(instance)))
 
-    def client(self, cls: type[S], dispatcher: Dispatcher | None = None) -> S:
-        spec = self.spec(cls)
-        self.bindings[ServiceBinding, spec] = ServiceBinding(
-            spec,
-            Plans(spec, lambda _: Policy(), timeout_s=self._timeout_s),
-            dispatcher=dispatcher,
-            directory=self.directory,
-            channels=self.channels,
-            errors=self.errors,
-            entropy=self._entropy,
-            patience_s=self._patience_s,
-        )
-        return cast("S", make_client(spec))
+    async def client(self, cls: type[S]) -> S:
+        """Return a client of a service that other nodes host, or will."""
+        if cls not in self._clients:
+            self._clients[cls] = self.app().client(cls)
+            await self._connect()
+        client: S = self._clients[cls]
+        return client
+
+    async def leave(self, node: str, cls: type) -> None:
+        """Let a node that offers `cls` leave the cluster. It would still answer a call."""
+        await self.nodes[node].runtime.leave()
+        await eventually(lambda: node not in self._offering(cls))
 
     @contextmanager
     def calling(self, timeout_s: float | None = None, metadata: Metadata | None = None) -> Iterator[None]:
         """Let the clients work in the caller, which has so much time."""
-        deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        token = CURRENT.set(Call("caller", self.bindings, deadline, metadata))
+        call = self._call
+        if timeout_s is not None:
+            call = replace(call, deadline=asyncio.get_running_loop().time() + timeout_s)
+        if metadata is not None:
+            call = replace(call, metadata=metadata)
+        token = CURRENT.set(call)
         try:
             yield
         finally:
             CURRENT.reset(token)
 
     async def close(self) -> None:
-        await self.channels.close()
-        for listener in self.listeners.values():
-            await listener.close()
-        for wire in self.wires:
-            await wire.close()
+        await self._resources.aclose()
+
+    def _offering(self, cls: type) -> list[str]:
+        return [each.node for each in self.app().instances(cls).now()]
+
+    def _lead_to(self, call: Call) -> None:
+        self._call.bindings = call.bindings
+
+    async def _start(self, name: str, impostor: Handlers | None = None) -> Node:
+        wire = self.wire if name == CALLER else self._open_wire(name)
+
+        async def listen(address: str, handlers: Handlers) -> Listener:
+            self.listeners[name] = await wire.listen(address, impostor or handlers)
+            return self.listeners[name]
+
+        node = Node(self.app(name), self._config(name), ports=self._ports(Altered(wire, listen=listen)))
+        self.nodes[name] = node
+        self._resources.push_async_callback(node.close)
+        await asyncio.create_task(node.start())  # In a task, since it makes its own node the current one.
+        return node
+
+    async def _connect(self) -> None:
+        """Connect the caller with the clients that it has now."""
+        connected = asyncio.Event()
+
+        async def stay_connected() -> None:  # In a task, since a connection ends in the context it began in.
+            async with connect(self.app(), config=self._config(CALLER), ports=self._ports(self.wire)):
+                self._lead_to(CURRENT.get())
+                connected.set()
+                await asyncio.Event().wait()
+
+        staying = asyncio.create_task(stay_connected())
+        staying.add_done_callback(lambda _: connected.set())
+        self._resources.push_async_callback(cancel_and_wait, (staying,))
+        await connected.wait()
+        if staying.done():
+            staying.result()
+
+    def _open_wire(self, name: str) -> Wire:
+        wire: Wire = TcpWire(entropy=self._entropy) if self.kind == "tcp" else self._network.wire(name)
+        self._resources.push_async_callback(wire.close)
+        return wire
+
+    def _config(self, name: str) -> NodeConfig:
+        listen = "127.0.0.1:0" if self.kind == "tcp" else "memory:0"
+        return NodeConfig(name=name, listen=listen, http="off", lease_s=3600, gossip_s=0, tracing="off")
+
+    def _ports(self, wire: Any) -> Ports:
+        store, log = self._engine.store, self._engine.log
+        return Ports(clock=self._clock, entropy=self._entropy, store=store, log=log, wire=wire, engines=())
+
+
+def _class_that_makes(instance: S) -> type[S]:
+    """Return a service like that of `instance`, of which a node makes just this one: the test can see it."""
+    cls = type(instance)
+    return type(cls.__name__, (cls,), {"__new__": lambda _: instance, "__module__": cls.__module__})
 
 
 @asynccontextmanager
@@ -156,7 +187,7 @@ async def open_place(kind: str, **options: float) -> AsyncIterator[Place]:
     await eventually(lambda: not asyncio.all_tasks() - before - {asyncio.current_task()})
 
 
-async def eventually(condition: Any) -> None:
+async def eventually(condition: Callable[[], object]) -> None:
     """Wait until `condition()` is true."""
     async with asyncio.timeout(300):
         while not condition():

@@ -102,9 +102,9 @@ async def chain(place: Place, worker: Worker) -> tuple[Any, Worker]:
         pass
 
     inner = Inner()
-    outer = await place.serve(worker, node="outer")
-    worker.next = await place.serve(inner, node="inner")
-    return outer, inner
+    await place.serve(inner, node="inner")
+    worker.next = place.app("outer").client(Inner)
+    return await place.serve(worker, node="outer"), inner
 
 
 async def test_a_call_that_is_too_late_never_starts(place: Place, worker: Worker) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 from service_place import PLACES, Place, open_place
+from virtual import virtual
 
 from coterie import App
 from coterie.errors import (
@@ -23,7 +24,8 @@ from coterie.errors import (
     RemoteError,
     Unavailable,
 )
-from coterie.ports.wire import Failure
+from coterie.kernel import Channels
+from coterie.ports.wire import Channel, Failure
 
 
 class SoldOut(Exception):
@@ -98,8 +100,7 @@ def _log(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.fixture
 async def client(place: Place) -> Any:
-    for cls in (SoldOut, Refused, Moved):
-        place.errors.register(cls)
+    place.declare_errors(SoldOut, Refused, Moved)
     return await place.serve(Faulty())
 
 
@@ -200,8 +201,8 @@ async def test_a_result_of_another_type_is_the_services_fault(place: Place) -> N
 class Outer:
     """Calls another service, and lets its errors through."""
 
-    def __init__(self) -> None:
-        self.inner: Any = None
+    def __init__(self, inner: Any) -> None:
+        self.inner = inner
 
     async def fail(self, kind: str) -> int:
         result: int = await self.inner.fail(kind)
@@ -223,11 +224,14 @@ class Outer:
         return result
 
 
+async def serve_outer(place: Place) -> Any:
+    return await place.serve(Outer(place.app("outer").client(Faulty)), node="outer")
+
+
 async def test_errors_pass_through_a_chain_of_services(place: Place) -> None:
-    place.errors.register(SoldOut)
-    outer = Outer()
-    client = await place.serve(outer, node="outer")
-    outer.inner = await place.serve(Faulty(), node="inner")
+    place.declare_errors(SoldOut)
+    await place.serve(Faulty(), node="inner")
+    client = await serve_outer(place)
     with pytest.raises(SoldOut) as sold_out:
         await client.fail("sold out")
     assert (sold_out.value.sku, sold_out.value.left) == ("a", 3)
@@ -238,10 +242,9 @@ async def test_errors_pass_through_a_chain_of_services(place: Place) -> None:
 
 
 async def test_an_error_of_a_nested_call_does_not_say_that_the_outer_one_had_no_effect(place: Place) -> None:
-    place.errors.register(Moved)
-    outer = Outer()
-    client: Any = await place.serve(outer, node="outer")
-    outer.inner = await place.serve(Faulty(), node="inner")
+    place.declare_errors(Moved)
+    await place.serve(Faulty(), node="inner")
+    client = await serve_outer(place)
     for failing_call in (
         lambda: client.fail("ours"),
         lambda: client.fail_in_a_task("ours"),
@@ -260,19 +263,30 @@ async def test_an_error_of_a_nested_call_does_not_say_that_the_outer_one_had_no_
 
 
 @pytest.mark.parametrize("kind", PLACES)
+@virtual
 async def test_a_nested_call_that_reaches_nobody_does_not_say_so_of_the_outer_one(kind: str) -> None:
-    async with open_place(kind, patience_s=0.01) as place:
-        outer = Outer()
-        client = await place.serve(outer, node="outer")
-        outer.inner = place.client(Faulty)
+    async with open_place(kind) as place:
+        client = await serve_outer(place)
         with pytest.raises(Unavailable, match="no live node offers") as caught:
             await client.fail("bug")
         assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_an_unknown_method_is_not_found_with_a_suggestion(far: Place) -> None:
-    await far.serve(Faulty())
-    channel = far.channels[far.listeners["callee"].address]
+@pytest.fixture
+async def faulty() -> Faulty:
+    return Faulty()
+
+
+@pytest.fixture
+async def channel(far: Place, faulty: Faulty) -> AsyncIterator[Channel]:
+    """Leads to a node that hosts `faulty`, for what no client would send."""
+    await far.serve(faulty)
+    channels = Channels(far.wire)
+    yield channels[far.listeners["callee"].address]
+    await channels.close()
+
+
+async def test_an_unknown_method_is_not_found_with_a_suggestion(far: Place, channel: Channel) -> None:
     body = msgspec.msgpack.encode(["bug"])
     for target, hint in [
         ("Faulty.fial", "did you mean Faulty.fail?"),
@@ -283,16 +297,14 @@ async def test_an_unknown_method_is_not_found_with_a_suggestion(far: Place) -> N
     ]:
         with pytest.raises(Failure) as caught:
             await channel.request(target, body, timeout_s=20)
-        error = far.errors.from_failure(caught.value)
+        error = far.app().errors.from_failure(caught.value)
         assert isinstance(error, NotFound)
         assert hint in str(error)
         with pytest.raises(Failure, match="has no method"):
             await anext(aiter(channel.stream(target, body, timeout_s=20)))
 
 
-async def test_a_stream_is_not_a_request(far: Place) -> None:
-    await far.serve(Faulty())
-    channel = far.channels[far.listeners["callee"].address]
+async def test_a_stream_is_not_a_request(channel: Channel) -> None:
     with pytest.raises(
         Failure, match=r"Faulty\.items returns a stream; the caller expected otherwise"
     ) as one:
@@ -303,19 +315,19 @@ async def test_a_stream_is_not_a_request(far: Place) -> None:
 
 
 @pytest.mark.parametrize("body", [b"\x81\x01\x02", b"\x91\xa1\xff", b"\xc0"])
-async def test_a_body_that_is_no_list_of_arguments_is_an_invalid_argument(far: Place, body: bytes) -> None:
-    await far.serve(Faulty())
-    channel = far.channels[far.listeners["callee"].address]
+async def test_a_body_that_is_no_list_of_arguments_is_an_invalid_argument(
+    far: Place, channel: Channel, body: bytes
+) -> None:
     with pytest.raises(Failure) as caught:
         await channel.request("Faulty.fail(kind)", body, timeout_s=20)
-    assert isinstance(far.errors.from_failure(caught.value), InvalidArgument)
+    assert isinstance(far.app().errors.from_failure(caught.value), InvalidArgument)
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\xff\xff", b"\x91\xa3bug\x00"])
-async def test_a_malformed_body_harms_no_later_call(far: Place, body: bytes) -> None:
-    faulty = Faulty()
-    client = await far.serve(faulty)
-    channel = far.channels[far.listeners["callee"].address]
+async def test_a_malformed_body_harms_no_later_call(
+    far: Place, faulty: Faulty, channel: Channel, body: bytes
+) -> None:
+    client = await far.client(Faulty)
     with pytest.raises((Failure, Unavailable)):
         await channel.request("Faulty.fail", body, timeout_s=20)
     assert faulty.calls == 0
@@ -324,6 +336,7 @@ async def test_a_malformed_body_harms_no_later_call(far: Place, body: bytes) -> 
 
 
 async def test_an_undeclared_client_says_so(place: Place) -> None:
+    await place.serve(Liar())
     client = App("other").client(Faulty)
     with pytest.raises(NotRunning, match="'Faulty'> is not declared by the app that runs here"):
         await client.fail("bug")
@@ -332,7 +345,7 @@ async def test_an_undeclared_client_says_so(place: Place) -> None:
 
 
 async def test_no_node_at_all_is_unavailable(far: Place) -> None:
-    client = far.client(Faulty)
+    client = await far.client(Faulty)
     with far.calling(timeout_s=0.05), pytest.raises(Unavailable) as caught:
         await client.fail("bug")
     assert "no live node offers the service Faulty" in str(caught.value)

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from service_place import PLACES, Place, eventually, open_place
+from virtual import virtual
 
 from coterie.errors import DeadlineExceeded, NotFound, Outcome, Overloaded, Unavailable
 from coterie.ports.wire import Failure, Handlers, Request
@@ -43,29 +44,32 @@ class Where:
 
 
 class Nodes:
-    """Three nodes that host `Where`."""
+    """Nodes that host `Where`, and a client of them."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Place, client: Any) -> None:
         self.place = place
         self.applied: Counter[str] = Counter()
         self.services: dict[str, Where] = {}
-        self.client: Any = place.client(Where)
+        self.client = client
 
     async def add(self, *names: str) -> None:
         for name in names:
             self.services[name] = Where(name, self.applied)
-            await self.place.serve(self.services[name], node=name)
-        self.client = self.place.client(Where)
+            await self.place.host(self.services[name], node=name)
 
     async def ask(self, count: int) -> Counter[str]:
         return Counter([await self.client.here() for _ in range(count)])
 
 
+async def start(place: Place, *names: str) -> Nodes:
+    nodes = Nodes(place, await place.client(Where))
+    await nodes.add(*names)
+    return nodes
+
+
 @pytest.fixture
 async def nodes(far: Place) -> Nodes:
-    nodes = Nodes(far)
-    await nodes.add("a", "b", "c")
-    return nodes
+    return await start(far, "a", "b", "c")
 
 
 async def test_all_live_nodes_get_calls(nodes: Nodes) -> None:
@@ -73,7 +77,7 @@ async def test_all_live_nodes_get_calls(nodes: Nodes) -> None:
 
 
 async def test_a_node_that_left_gets_no_calls(nodes: Nodes) -> None:
-    nodes.place.directory.remove("b")
+    await nodes.place.leave("b", Where)
     assert set(await nodes.ask(100)) == {"a", "c"}
 
 
@@ -83,7 +87,7 @@ async def test_a_node_that_joined_gets_calls(nodes: Nodes) -> None:
 
 
 async def test_calls_go_elsewhere_when_a_node_cannot_be_reached(nodes: Nodes) -> None:
-    """The directory still lists it, as it does until the lease of a dead node ends."""
+    """It is still a member, as it is until the lease of a dead node ends."""
     await nodes.ask(20)
     await nodes.place.listeners["b"].close()
     # All at once: one by one, the balancer would never try a node that was slow before.
@@ -137,12 +141,12 @@ async def test_a_stream_goes_elsewhere_only_before_it_began(nodes: Nodes) -> Non
     assert nodes.applied.total() == before
 
 
+@virtual
 async def test_when_no_node_can_be_reached_the_call_is_not_applied() -> None:
     """It gives up when its patience is over, which is long before its deadline."""
     for kind in PLACES[1:]:
-        async with open_place(kind, patience_s=0.05) as far:
-            nodes = Nodes(far)
-            await nodes.add("a", "b")
+        async with open_place(kind) as far:
+            nodes = await start(far, "a", "b")
             for listener in far.listeners.values():
                 await listener.close()
             with pytest.raises(Unavailable, match="none of the 2 nodes that offer Where can be") as caught:
@@ -155,21 +159,20 @@ async def test_when_no_node_can_be_reached_the_call_is_not_applied() -> None:
 
 
 async def test_a_call_waits_for_a_node_to_come(far: Place) -> None:
-    nodes = Nodes(far)
+    nodes = await start(far)
     call = asyncio.ensure_future(nodes.client.here())
     stream = nodes.client.items()
     item = asyncio.ensure_future(anext(stream))
     await asyncio.sleep(0.01)
     assert not call.done()
-    client = nodes.client
     await nodes.add("late")
     assert (await call, await item) == ("late", "late")
-    assert await client.here() == "late"
+    assert await nodes.client.here() == "late"
     await stream.aclose()
 
 
 async def test_waiting_for_a_node_ends_at_the_callers_deadline(far: Place) -> None:
-    nodes = Nodes(far)
+    nodes = await start(far)
     with far.calling(timeout_s=0.03), pytest.raises((Unavailable, DeadlineExceeded)) as caught:
         await nodes.client.here()
     assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -196,10 +199,10 @@ class Refusing:
 @pytest.mark.parametrize("cls", [Unavailable, Overloaded, NotFound, DeadlineExceeded])
 async def test_what_a_handler_says_is_the_answer(far: Place, cls: Any) -> None:
     """Also when it says that nothing was applied: it was reached, and the caller decides."""
-    client: Any = far.client(Where)
+    client: Any = await far.client(Where)
     refusing = Refusing(Failure(cls.code, "no", outcome=Outcome.NOT_APPLIED))
     for node in ("a", "b"):
-        await far.listen("Where", refusing.handlers, node=node)
+        await far.host(Where(node, Counter()), node=node, impostor=refusing.handlers)
     with pytest.raises(cls):
         await client.here()
     with pytest.raises(cls):
@@ -218,9 +221,9 @@ async def test_a_reply_that_is_no_reply_is_not_repeated(far: Place) -> None:
     async def stream(request: Request) -> AsyncGenerator[bytes, None]:
         yield msgspec.msgpack.encode(3)
 
-    client: Any = far.client(Where)
+    client: Any = await far.client(Where)
     for node in ("a", "b"):
-        await far.listen("Where", Handlers(request=request, stream=stream), node=node)
+        await far.host(Where(node, Counter()), node=node, impostor=Handlers(request=request, stream=stream))
     with pytest.raises(Exception, match=r"Where\.here did not return str") as caught:
         await client.here()
     assert caught.value.outcome is Outcome.UNKNOWN  # type: ignore[attr-defined]

@@ -59,15 +59,9 @@ def mutant(kind: str, caught_by: Test) -> Callable[[Callable[[], Replacements]],
     return register
 
 
-async def three_nodes(place: Place) -> failover.Nodes:
-    nodes = failover.Nodes(place)
-    await nodes.add("a", "b", "c")
-    return nodes
-
-
 def with_nodes(test: Callable[[failover.Nodes], Awaitable[None]]) -> Test:
     async def run(place: Place) -> None:
-        await test(await three_nodes(place))
+        await test(await failover.start(place, "a", "b", "c"))
 
     return run
 
@@ -171,8 +165,7 @@ def does_not_say_which_argument() -> Replacements:
 
 
 async def declared_errors(place: Place) -> None:
-    for cls in (errors.SoldOut, errors.Refused, errors.Moved):
-        place.errors.register(cls)
+    place.declare_errors(errors.SoldOut, errors.Refused, errors.Moved)
     await errors.test_declared_errors_come_as_their_type(await place.serve(errors.Faulty()), "fail")
 
 
@@ -274,7 +267,7 @@ def lets_stray_cancellations_through() -> Replacements:
 
 
 async def check(broken: Mutant, *, within_s: float) -> None:
-    async with asyncio.timeout(within_s), open_place(broken.kind, timeout_s=2.0, patience_s=0.2) as place:
+    async with asyncio.timeout(within_s), open_place(broken.kind, timeout_s=2.0) as place:
         await broken.caught_by(place)
 
 

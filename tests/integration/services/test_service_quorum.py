@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from service_place import Place, eventually, open_place
+from service_place import PLACES, Place, eventually, open_place
+from virtual import virtual
 
 from coterie import Replicated, quorum
 from coterie.calls.services import idempotent
@@ -59,10 +60,10 @@ class Shelf(Replicated):
         return 1
 
 
-@pytest.fixture(params=["memory", "tcp"])
+@pytest.fixture(params=PLACES[1:])
 async def place(request: pytest.FixtureRequest) -> AsyncIterator[Place]:
-    async with open_place(request.param, timeout_s=5.0, patience_s=0.1) as place:
-        place.errors.register(Stale)
+    async with open_place(request.param, timeout_s=5.0) as place:
+        place.declare_errors(Stale)
         yield place
 
 
@@ -112,12 +113,15 @@ async def test_it_gives_up_as_soon_as_there_is_no_hope(place: Place) -> None:
         await shelf.quorum(3, of=3).read("a")
 
 
-async def test_too_few_in_time_is_a_deadline(place: Place) -> None:
-    shelf = await serve(place, Shelf(1), Shelf(hangs=True), Shelf(hangs=True))
-    with place.calling(0.3), pytest.raises(DeadlineExceeded, match="gave no answer") as caught:
-        await shelf.quorum(2, of=3).read("a")
-    assert "answered {" in str(caught.value)
-    assert caught.value.outcome is Outcome.UNKNOWN
+@pytest.mark.parametrize("kind", PLACES[1:])
+@virtual
+async def test_too_few_in_time_is_a_deadline(kind: str) -> None:
+    async with open_place(kind, timeout_s=5.0) as place:
+        shelf = await serve(place, Shelf(1), Shelf(hangs=True), Shelf(hangs=True))
+        with place.calling(0.3), pytest.raises(DeadlineExceeded, match="gave no answer") as caught:
+            await shelf.quorum(2, of=3).read("a")
+        assert "answered {" in str(caught.value)
+        assert caught.value.outcome is Outcome.UNKNOWN
 
 
 async def test_dead_nodes_are_named_and_a_quorum_of_the_rest_answers(place: Place) -> None:
@@ -130,13 +134,16 @@ async def test_dead_nodes_are_named_and_a_quorum_of_the_rest_answers(place: Plac
     assert f"{dead.address} gave no answer: Unavailable" in str(caught.value)
 
 
-async def test_without_enough_nodes_nobody_is_asked(place: Place) -> None:
-    shelves = [Shelf(1), Shelf(1)]
-    shelf = await serve(place, *shelves)
-    with pytest.raises(Unavailable, match="2 nodes offer Shelf, and 3 are to be asked") as caught:
-        await shelf.quorum(2, of=3).read("a")
-    assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert [each.asked for each in shelves] == [0, 0]
+@pytest.mark.parametrize("kind", PLACES[1:])
+@virtual
+async def test_without_enough_nodes_nobody_is_asked(kind: str) -> None:
+    async with open_place(kind, timeout_s=5.0) as place:
+        shelves = [Shelf(1), Shelf(1)]
+        shelf = await serve(place, *shelves)
+        with pytest.raises(Unavailable, match="2 nodes offer Shelf, and 3 are to be asked") as caught:
+            await shelf.quorum(2, of=3).read("a")
+        assert caught.value.outcome is Outcome.NOT_APPLIED
+        assert [each.asked for each in shelves] == [0, 0]
 
 
 async def test_they_may_agree_on_a_declared_error(place: Place) -> None:

@@ -13,6 +13,7 @@ from service_place import PLACES, Place, eventually, open_place
 from coterie.calls.resilience import Breaker, BreakerState, idempotency_key
 from coterie.calls.services import ServiceBinding
 from coterie.errors import DeadlineExceeded, InvalidArgument, Outcome, Unavailable
+from coterie.kernel.membership import MemberDirectory
 from coterie.ports.context import current
 
 
@@ -60,7 +61,7 @@ async def source(place: Place) -> Source:
 
 @pytest.fixture
 async def client(place: Place, source: Source) -> Any:
-    place.errors.register(Broken)
+    place.declare_errors(Broken)
     return await place.serve(source)
 
 
@@ -173,7 +174,7 @@ async def test_a_large_item_arrives_and_one_above_the_limit_does_not(far: Place)
                 yield b"x" * size
 
     client: Any = await far.serve(Large())
-    limit = far.wires[0].guarantees.max_body_bytes
+    limit = far.wire.guarantees.max_body_bytes
     sizes = [1, 5_000_000, limit - 5, 2]
     assert [len(item) async for item in client.items(sizes)] == sizes
     stream = client.items([1, limit])
@@ -186,9 +187,9 @@ async def test_a_large_item_arrives_and_one_above_the_limit_does_not(far: Place)
 
 def half_open(place: Place) -> Breaker:
     """Return the breaker of the only endpoint, which has failed some time ago and may be tried again."""
-    binding = place.bindings[ServiceBinding, place.spec(Source)]
-    router = binding.plans["count"].router
-    router.update(place.directory.serving["Source"], 0.0)
+    bindings = current().bindings
+    router = bindings[ServiceBinding, place.app().clients["Source"]].plans["count"].router
+    router.update(bindings[MemberDirectory].serving["Source"], 0.0)
     breaker: Breaker = router.only.breaker
     breaker._open(0.0, 0.001)
     return breaker
@@ -208,7 +209,7 @@ async def test_streams_that_say_nothing_leave_their_endpoint_to_the_next(far: Pl
     breaker = half_open(far)
     for closed in range(1, 5):
         reading = asyncio.ensure_future(anext(client.wait([])))
-        await eventually(lambda: far.dispatchers["callee"].pending == 1)
+        await eventually(lambda: far.nodes["callee"].pending == 1)
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)
         await eventually(lambda closed=closed: source.closed == closed)

@@ -96,7 +96,7 @@ async def old(far: Place) -> Place:
 
 
 async def test_arguments_travel_by_name(old: Place) -> None:
-    shop = old.client(NewShop)
+    shop = await old.client(NewShop)
     assert await shop.charge("a", cents=5) == "old a 5"
     assert await shop.charge(cents=5, order="a") == "old a 5"
     assert await shop.charge("a") == "old a 0"
@@ -123,7 +123,7 @@ async def test_arguments_travel_by_name(old: Place) -> None:
 )
 async def test_what_no_node_knows_is_refused(old: Place, call: Any, error: type, says: str) -> None:
     with pytest.raises(error, match=says) as raised:
-        await call(old.client(NewShop))
+        await call(await old.client(NewShop))
     assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
@@ -152,7 +152,7 @@ class Tickets:  # type: ignore[no-redef]
 
 async def test_an_old_node_gets_the_defaults_of_the_caller(far: Place) -> None:
     await far.serve(OldTickets(), node="old")
-    tickets: Any = far.client(Tickets)
+    tickets: Any = await far.client(Tickets)
     assert await tickets.seats([NewTicket(), NewTicket(5)]) == 7
     with pytest.raises(NotFound, match="has a field 'note'"):
         await tickets.seats([NewTicket(), NewTicket(note="x")])
@@ -160,7 +160,7 @@ async def test_an_old_node_gets_the_defaults_of_the_caller(far: Place) -> None:
 
 async def test_calls_go_to_a_node_that_knows_what_they_need(old: Place) -> None:
     await old.serve(NewShop(), node="new")
-    shop = old.client(NewShop)
+    shop = await old.client(NewShop)
     for _ in range(20):
         assert await shop.charge("a", 1, 5) == "new a 5 1"
         assert await shop.discount("a") == 10
