@@ -15,7 +15,6 @@ import pytest
 from msgspec.structs import replace
 from safeguards import fails_without, without
 from simulation.topics.numbers_topic import DAY_S, WrongClock, by_chance, collect, declare, values
-from simulation.topics.test_effects_once import slow
 from stores import IgnoresChecks, WrappedStore
 from unit.topics.test_moved_topics import node
 from virtual import FaultyCluster, entries, simulate, until, virtual
@@ -128,13 +127,12 @@ async def replay_under_faults(kind: str, operators_store: Callable[[Store], Any]
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("scenario", [rewind_under_faults, replay_under_faults])
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=slow)], ids=["one", "more"])
+@pytest.mark.parametrize("seeds", [range(1), range(1, 12)], ids=["one", "more"])
 def test_events_are_repeated_exactly_once(scenario: Any, kind: str, seeds: range) -> None:
     for seed in seeds:
         simulate(partial(scenario, kind), seed)
 
 
-@slow
 @pytest.mark.parametrize(
     ("scenario", "store"), [(rewind_under_faults, IgnoresDeletes), (replay_under_faults, IgnoresChecks)]
 )
