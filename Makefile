@@ -30,6 +30,7 @@ $(RUN): pyproject.toml constraints.txt
 	@echo "Installing into $(VENV) ..."
 	@$(PIP) --upgrade 'pip>=25.1'
 	@$(PIP) -c constraints.txt -e '.[fast]' httpx
+	@$(BIN)/python -m compileall -q src  # As pip does for all but an editable package.
 	@touch $@
 
 $(DEV): $(RUN)

@@ -2,17 +2,15 @@
 
 import gc
 
+from . import cli
+
 __all__ = ["main"]
 
 
 def main() -> None:
     """Run the command line, and exit."""
-    gc.disable()
-    from .cli import main as run
-
-    gc.freeze()  # What was loaded stays: a search for garbage in it would only make the start slower.
-    gc.enable()
-    run()
+    gc.freeze()  # What was loaded stays: searching it for garbage would only take time.
+    cli.main()
 
 
 if __name__ == "__main__":

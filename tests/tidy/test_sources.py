@@ -152,7 +152,7 @@ def test_only_what_needs_an_extra_is_imported_late() -> None:
         for node in ast.walk(block)
         if isinstance(node, ast.Import | ast.ImportFrom) and not needs_an_extra.search(ast.unparse(node))
     ]
-    assert not [place for place in late if not place.startswith("__main__.py")]  # It catches Ctrl-C first.
+    assert not late
 
 
 def test_no_mutant_patches_source_text() -> None:

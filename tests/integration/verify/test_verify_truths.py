@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coterie.testing.verify import Fault, Standing, VerifyConfig, verify
 
 
+@pytest.mark.servers("redis")
 async def test_redis_loses_acknowledged_writes_when_a_replica_is_promoted() -> None:
     config = VerifyConfig(
         engine="redis", workloads=("set",), faults=("failover",), time_s=3.5, rate_per_s=30, seed=5
