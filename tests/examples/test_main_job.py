@@ -121,6 +121,7 @@ def test_the_books_balance_on_an_engine_that_is_hurt_as_well(tmp_path: Path, eng
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("shop", "complaint"),
     [

@@ -15,6 +15,7 @@ HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("scenario", "seeds"),
     [("scenarios.py:noisy", 60), ("scenarios.py:forgetful", 30), ("shop_scenario.py:shop", 20)],
@@ -24,6 +25,7 @@ def test_every_seed_does_the_same_twice(scenario: str, seeds: int) -> None:
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("app", "seeds"), [("shop:app", 8), ("counters:keyed", 3), ("coordinated:locked", 3)]
 )

@@ -11,7 +11,7 @@ from ..gateway.admin.actors import ActorDetail, Actors, ReminderSummary, activat
 from ..gateway.admin.text import span
 from ..kernel import Runtime
 from ..work.actors.facts import ActiveActor
-from .generator import Program, command, view
+from .generator import Generated, Program, command, view
 from .output import echo, pick, print_json, print_rows
 
 __all__ = ["active", "overview", "reminders_", "show"]
@@ -86,5 +86,5 @@ def _print_reminders(found: list[ReminderSummary], _: object = None) -> None:
     print_rows(rows, "No reminders.")
 
 
-active = view(activations)(_print_active)
-reminders_ = view(reminders)(_print_reminders)
+active: Generated = view(activations)(_print_active)
+reminders_: Generated = view(reminders)(_print_reminders)

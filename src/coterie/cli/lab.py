@@ -180,7 +180,7 @@ def list_(terminal: Terminal) -> None:
         print_table(columns, rows)
 
 
-command = Group(
+command: Group = Group(
     "lab",
     [up, install, list_],
     help="Run clusters of real engines on this machine, to test against and to hurt.",

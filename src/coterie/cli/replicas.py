@@ -35,7 +35,7 @@ from ..state.merged.backup import new_backup, replicas_in, roster_in
 from ..state.merged.block import ReplicationBlock
 from ..state.merged.directories import replicas_directory
 from ..state.merged.maps import MergedMap
-from .generator import File, Program, command, view
+from .generator import File, Generated, Program, command, view
 from .options import as_json, engine_options, run_async, tenant
 from .output import Cell, advise, echo, note, on_terminal, print_json, print_rows, visible
 
@@ -281,4 +281,4 @@ def _print_edges(found: list[EdgeRecord], _: object = None) -> None:
             echo(f"warning: {each.name}: {each.problem}")
 
 
-list_edges = view(edges)(_print_edges)
+list_edges: Generated = view(edges)(_print_edges)

@@ -28,7 +28,7 @@ from ..gateway.admin.workflows import (
 )
 from ..kernel import Runtime
 from ..work.workflows import Status
-from .generator import Program, command, view
+from .generator import Generated, Program, command, view
 from .output import Row, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines
 
@@ -176,9 +176,9 @@ def _print_changed(done: str, outcome: changes.Changed, given: SimpleNamespace) 
         echo(f"... and {len(outcome.refused) - _MAX_NAMED:,} more were refused", err=True)
 
 
-cancel = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))
-resume = view(changes.resume_runs)(partial(_print_changed, "was resumed"))
-retry = view(changes.retry_runs)(partial(_print_changed, "runs again"))
-terminate = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
-fork = view(changes.fork_runs)(partial(_print_changed, "has started"))
-signal = view(changes.signal_runs)(partial(_print_changed, "has the signal {name!r}"))
+cancel: Generated = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))
+resume: Generated = view(changes.resume_runs)(partial(_print_changed, "was resumed"))
+retry: Generated = view(changes.retry_runs)(partial(_print_changed, "runs again"))
+terminate: Generated = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
+fork: Generated = view(changes.fork_runs)(partial(_print_changed, "has started"))
+signal: Generated = view(changes.signal_runs)(partial(_print_changed, "has the signal {name!r}"))

@@ -38,7 +38,7 @@ from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
 from .definition import TopicDefinition
 from .events import SEEN, Event, escaped, with_header
-from .formats import MessagePack, Pending, when_ready
+from .formats import Format, MessagePack, Pending, when_ready
 from .positions import Start, checked_start
 from .progress import Order
 from .publishing import Publisher
@@ -72,7 +72,8 @@ class Topic(TopicDefinition[E]):
     def make_internal(self) -> None:
         """Turn an external topic into one of the app's own, for the simulator, which has no brokers."""
         self.at = ""
-        self.format = self.dead_letters.format = MessagePack()
+        self.format: Format = MessagePack()
+        self.dead_letters.format = self.format
 
     @functools.cached_property
     def dead_letters(self) -> Topic[E]:

@@ -21,6 +21,7 @@ def seed() -> int:
     return value
 
 
+@pytest.mark.engines
 async def test_nothing_acknowledged_is_lost_or_done_twice(tmp_path: Path, seed: int) -> None:
     with Crew(tmp_path, seed) as crew:
         for _ in range(ROUNDS):
@@ -36,6 +37,7 @@ async def test_nothing_acknowledged_is_lost_or_done_twice(tmp_path: Path, seed: 
     assert not broken, broken[:20]
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", ["acknowledge_early", "forget_sessions"])
 async def test_a_mutant_is_caught(tmp_path: Path, seed: int, mutant: str) -> None:
     for attempt in range(ATTEMPTS):  # One or two are enough, nearly always.

@@ -96,6 +96,7 @@ def start(folder: Path, *options: str) -> closing[Coterie]:
     return closing(Coterie(words, folder, {"COTERIE_LEASE_S": "2"}))
 
 
+@pytest.mark.engines
 @pytest.mark.servers
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, tmp_path: Path) -> None:

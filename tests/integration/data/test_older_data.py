@@ -125,6 +125,7 @@ async def until_same(running: Store, fresh: Store, replay: Replay) -> None:
         ) from None
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("overtaken", [False, True], ids=["", "overtaken"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.servers

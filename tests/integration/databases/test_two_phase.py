@@ -43,6 +43,7 @@ async def test_money_is_neither_lost_nor_made_whenever_the_node(outside: Account
         assert not wrong, f"{'before' if before else 'after'} moment {number}: {wrong}"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     "safeguard",
     [

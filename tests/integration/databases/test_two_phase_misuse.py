@@ -216,6 +216,7 @@ async def test_nobody_would_notice_it_if_what_is_gone_counted_as_committed(
         assert await outside.cents() == [0, 5]
 
 
+@pytest.mark.engines
 async def test_a_database_that_dies_after_the_decision_commits_when_it_is_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

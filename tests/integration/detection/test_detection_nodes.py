@@ -132,5 +132,5 @@ async def test_status_and_metrics_show_it() -> None:
 async def test_garbage_is_counted_and_harms_nothing() -> None:
     async with open_place("a", "b") as place:
         for body in (b"", b"\xc1", b"\x90", b"x" * 1000):
-            place.nodes["a"].runtime.datagram(body, "somebody")
+            place.nodes["a"].runtime.block(DetectionBlock).datagram(body, "somebody")
         assert samples(place, "coterie_detection_messages_total")["unreadable", "in"] == 4

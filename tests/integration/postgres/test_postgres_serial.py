@@ -66,6 +66,7 @@ def wrong_in(commits: list[Any]) -> str:
     return ""
 
 
+@pytest.mark.engines
 @pytest.mark.timeout(300)
 async def test_commits_of_many_processes_are_serializable() -> None:
     async with lab.start("postgres", settings=QUICK) as cluster:
@@ -83,6 +84,7 @@ SLOW = {**QUICK, "fsync": "on", "commit_delay": "5000", "commit_siblings": "0"}
 """Commits take a while, as with a standby, so that there is time for others to come between."""
 
 
+@pytest.mark.engines
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", MUTANTS)
 async def test_without_a_safeguard_they_are_not(mutant: str) -> None:

@@ -39,6 +39,7 @@ async def test_a_lease_may_end_with_more_entries_than_are_read_at_once() -> None
             assert there == {"before", "after"}
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("expires", [False, True])
 async def test_a_lease_may_end_with_more_entries_than_the_server_has_locks(expires: bool) -> None:
     async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:

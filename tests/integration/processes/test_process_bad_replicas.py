@@ -93,6 +93,7 @@ def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
     assert "this machine's clock" not in first.stderr
 
 
+@pytest.mark.engines
 def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path) -> None:
     site.run("a")
     node = site.run("b")
@@ -118,6 +119,7 @@ def test_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path
     site.agree("ab", members=["bob", "cleo"], visits=3)
 
 
+@pytest.mark.engines
 def test_a_node_that_returns_after_its_tombstones_were_collected(site: Site) -> None:
     first, second = site.run("a"), site.run("b")
     first.kill()

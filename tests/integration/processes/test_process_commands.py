@@ -55,6 +55,7 @@ def test_an_error_of_the_program_is_told(
         assert "process_sample.py" in error["traceback"]
 
 
+@pytest.mark.engines
 def test_a_deadline_is_kept_and_may_be_longer_than_the_default(shared: Any) -> None:
     done = call(shared, "Work.do", '{"mark": "late", "seconds": 60}', "--timeout", "0.5", "--json")
     error = json.loads(done.stdout)["error"]

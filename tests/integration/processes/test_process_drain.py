@@ -37,6 +37,7 @@ def client_of(app: App) -> Any:
     return make_client(app.clients["Work"])
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_no_accepted_http_request_is_dropped(
     start_node: StartNode, tmp_path: Path, number: int

@@ -56,6 +56,7 @@ def test_nodes_on_three_members_of_which_one_is_killed_and_started_again(start: 
     assert not Path(victim["log"]).exists()
 
 
+@pytest.mark.engines
 @pytest.mark.servers("postgres")
 def test_all_ends_when_up_is_killed(start: Start) -> None:
     up = start(*UP, "--nodes", "1", "--engine", "postgres")

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import httpx
+import pytest
 from process_harness import COTERIE, PATIENCE_S, Coterie, clean_environment, command
 
 PROGRAM = """
@@ -36,6 +37,7 @@ def buy(url: str, request: str = "r-0") -> httpx.Response:
     return httpx.post(f"{url}/Shop/buy", json={"sku": "tea"}, headers=headers, timeout=PATIENCE_S)
 
 
+@pytest.mark.engines
 def test_from_a_500_to_its_traceback(start: Callable[..., Coterie], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     (tmp_path / "coterie.toml").write_text('log_format = "json"\nlease_s = 60')

@@ -35,6 +35,7 @@ class Shop:
 """
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("engine", ["postgres", "etcd", "redis", "nats"])
 async def test_nodes_restart_and_converge_while_the_engine_is_down(
     engine: str, start: Callable[..., Coterie], tmp_path: Path

@@ -39,6 +39,7 @@ def play(installed: Path, folder: Path) -> tuple[int, list[dict]]:
     return done.returncode, events
 
 
+@pytest.mark.engines
 def test_it_passes_from_a_wheel_and_leaves_nothing_behind(installed: Path, tmp_path: Path) -> None:
     code, events = play(installed, tmp_path)
     assert code == 0, events
@@ -48,6 +49,7 @@ def test_it_passes_from_a_wheel_and_leaves_nothing_behind(installed: Path, tmp_p
     assert list(healed["carts"].values()) == [{"value": ["honey", "milk"]}] * 3
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("file", "right", "wrong", "check"),
     [

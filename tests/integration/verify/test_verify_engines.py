@@ -19,6 +19,7 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
     return await verify(config, histories=lambda name: folder / f"{name}.jsonl")
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("engine", "members", "faults", "without"),
     [

@@ -23,6 +23,7 @@ async def run(how: str, *workloads: str, time_s: float = 1.0, recovery_s: float 
     return await verify(config, system=BrokenSystem(how))
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("how", "workload", "promise"),
     [

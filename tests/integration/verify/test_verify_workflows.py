@@ -18,6 +18,7 @@ def fault(kind: str, aim: str, at_s: float, duration_s: float) -> Fault:
     return Fault(kind=kind, aim=aim, at_s=at_s, duration_s=duration_s)
 
 
+@pytest.mark.engines
 @pytest.mark.servers
 @pytest.mark.parametrize(("engine", "members"), [("postgres", 1), ("etcd", 3)])
 async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, members: int) -> None:
@@ -40,6 +41,7 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
     assert ends == {"done", "failed", "cancelled"}
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(("mutant", "kind"), [("journal", "kill"), ("workflows: fence", "pause")])
 async def test_nodes_without_a_safeguard_are_found(
     mutant: str, kind: str, monkeypatch: pytest.MonkeyPatch

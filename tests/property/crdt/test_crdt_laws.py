@@ -58,6 +58,7 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
     assert not history.settle()
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)

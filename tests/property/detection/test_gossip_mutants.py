@@ -81,6 +81,7 @@ MUTANTS: dict[str, tuple[type[Gossip], DetectionConfig, Callable[..., None]]] = 
 }
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_without_a_safeguard_it_is_noticed(mutant: str) -> None:
     machine, config, scenario = MUTANTS[mutant]

@@ -39,6 +39,7 @@ def _app() -> Any:
 SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _app()).exclude(path_regex=SKIPPED)
 
 
+@pytest.mark.engines
 @SCHEMA.parametrize()
 @settings(
     max_examples=40,

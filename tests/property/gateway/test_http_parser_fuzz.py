@@ -290,6 +290,7 @@ def test_mutated_requests_do_not_harm_the_gateway(caplog: pytest.LogCaptureFixtu
     asyncio.run(fuzz_requests(create_asgi(SampleBackend(), CONFIG), INPUTS // 20, SEED + 1, caplog))
 
 
+@pytest.mark.engines
 def test_both_parsers_agree(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(fuzz_requests(sink, INPUTS, SEED, caplog))
 

@@ -31,6 +31,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[lab.Cluster]:
         runner.run(cluster.__aexit__(None, None, None))
 
 
+@pytest.mark.engines
 def test_a_server_does_what_the_model_does(cluster: lab.Cluster) -> None:
     numbers = count()
     driver = cluster.driver

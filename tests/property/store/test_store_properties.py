@@ -115,6 +115,7 @@ class CountsDeletes(MemoryStore):
         return type(page)(page.entries, page.revision, more=page.more or len(page.entries) == limit)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     "broken",
     [

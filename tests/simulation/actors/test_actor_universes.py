@@ -32,6 +32,7 @@ def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
     return campaign
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("module", "folder"), [("tally", HERE), ("purses", HERE), ("auction", HERE.parents[2] / "examples")]
 )
@@ -51,6 +52,7 @@ def test_a_rolling_upgrade_keeps_all_promises(tmp_path: Path) -> None:
     assert campaign.progress.verdicts == {Verdict.OK: 2}
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("sentence", MUTANTS)
 def test_the_oracle_finds_a_broken_node(sentence: str, tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text((HERE / "tally.py").read_text() + PROGRAM.format(MUTANTS[sentence]))

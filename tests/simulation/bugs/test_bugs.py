@@ -19,6 +19,7 @@ MAX_FAULTS = 3
 NAMES = [classic.name for classic in CLASSICS]
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("name", NAMES)
 def test_the_bug_is_found_and_made_small(name: str) -> None:
     found = hunt(name)
@@ -37,6 +38,7 @@ def test_the_bug_is_found_and_made_small(name: str) -> None:
     assert twin.verdict is Verdict.OK, f"the same recipe breaks the twin: {twin.message}"
 
 
+@pytest.mark.engines
 @pytest.mark.timeout(60 + UNIVERSES // 2)
 @pytest.mark.parametrize("name", NAMES)
 def test_the_repaired_twin_is_not_blamed(name: str) -> None:

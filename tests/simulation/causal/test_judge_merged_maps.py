@@ -32,6 +32,7 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
         assert campaign.progress.merged[check] > universes
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'causal_mutants.py'}:mutated", (name,), PATH)

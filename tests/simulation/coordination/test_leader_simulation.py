@@ -34,6 +34,7 @@ def test_a_leader_that_is_done_keeps_the_office() -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 def test_at_most_one_leader_acts_per_token_under_faults() -> None:
     results = list(explore_pinned(Target(f"{FILE}:under_faults"), seeds(60), jobs=2))
     for result in results:
@@ -43,6 +44,7 @@ def test_at_most_one_leader_acts_per_token_under_faults() -> None:
     assert sum(result.value["writes"] for result in results) > 300
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), seeds(60), jobs=2)

@@ -30,6 +30,7 @@ def test_without_faults_locks_are_taken_in_the_order_of_asking() -> None:
         assert result.value["taken"] == 18
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     found = explore_pinned(Target(f"{FILE}:mutated", (mutant,)), seeds(60), jobs=2)

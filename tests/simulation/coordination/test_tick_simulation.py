@@ -13,6 +13,7 @@ FILE = Path(__file__).parent / "tick_scenarios.py"
 LONG = Settings(max_time_s=2e9, max_events=50_000_000, timeout_s=240)
 
 
+@pytest.mark.engines
 def test_every_tick_of_ten_thousand_days_has_its_effect_once() -> None:
     (result,) = explore_pinned(Target(f"{FILE}:ten_thousand_days"), [Request(seed=1)], LONG)
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
@@ -22,6 +23,7 @@ def test_every_tick_of_ten_thousand_days_has_its_effect_once() -> None:
     assert result.value["again"] > 20, "runs were cut off and run again"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     "mutant", ["unconditional", "crashed_runs_forgotten", "unfenced", "missed_are_forgotten"]
 )

@@ -17,6 +17,7 @@ def universes(scenario: str, count: int) -> Iterator[Result]:
     return explore_pinned(target, (Request(seed=seed) for seed in range(count)), jobs=1, settings=settings)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("scenario", "count"), [("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)]
 )
@@ -25,6 +26,7 @@ def test_all_agree_and_nothing_acknowledged_is_lost(scenario: str, count: int) -
         assert result.verdict is Verdict.OK, (result.seed, result.message)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", ["one_writer_for_ever", "forgets_unsent", "forgets_removals"])
 def test_a_broken_edge_is_found(mutant: str) -> None:
     assert any(result.verdict is Verdict.VIOLATED for result in universes(mutant, 20))

@@ -55,6 +55,7 @@ def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     assert progress.calls["unknown"] == 0  # Whoever leaves answers first.
 
 
+@pytest.mark.engines
 def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     progress = explored("counters:keyed", 3, duration_s=30.0).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -64,6 +65,7 @@ def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     assert "had different replies to one key of Till.spend" in finding.result.message
 
 
+@pytest.mark.engines
 def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:booked", 4, duration_s=30.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 4}
@@ -72,6 +74,7 @@ def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     assert "step 1 of Desk.book" in finding.result.message
 
 
+@pytest.mark.engines
 def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:toured", 2, duration_s=20.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 2}
@@ -81,6 +84,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
     assert "step 1 of tour/" in finding.result.message
 
 
+@pytest.mark.engines
 def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
     finding = found("charges_again:app", 30, budget=20, faults=("kill", "crash"))
     result = finding.result
@@ -96,6 +100,7 @@ def test_a_shop_that_charges_again_is_found_and_made_small() -> None:
 
 
 # An old answer needs no fault. The others need one, and may need a second before it.
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("weak", "faults"), [("stale-reads", {0}), ("lost-writes", {1, 2}), ("repeated-writes", {1, 2})]
 )
@@ -122,6 +127,7 @@ def test_transactions_keep_pairs_equal() -> None:
     assert explored("counters:pairs", 6, duration_s=20).progress.verdicts == {Verdict.OK: 6}
 
 
+@pytest.mark.engines
 def test_a_lost_update_is_found_without_any_fault() -> None:
     result = found("counters:torn", 10, duration_s=20, faults=()).result
     assert result.promise == "eventually nothing_is_lost"
@@ -129,6 +135,7 @@ def test_a_lost_update_is_found_without_any_fault() -> None:
     assert result.fired == ()
 
 
+@pytest.mark.engines
 def test_a_client_that_is_stuck_is_found() -> None:
     result = found("counters:stuck", 1, duration_s=5).result
     assert (result.verdict, result.promise) == (Verdict.VIOLATED, "liveness")

@@ -16,6 +16,7 @@ def test_what_coordinates_keeps_its_promises(app: str) -> None:
     assert progress.idle() == []
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("program", "sentence"),
     [("two_holders", " while node-"), ("same_tokens", " acquired with the token 1")],

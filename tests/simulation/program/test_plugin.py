@@ -82,12 +82,14 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
+@pytest.mark.engines
 def test_what_holds_passes_with_hypothesis_and_fixtures_too(project: Path) -> None:
     done = run(project, "--deselect", "test_echo.py::test_fails")
     assert done.returncode == 0, done.stdout
     assert "4 passed, 1 deselected" in done.stdout
 
 
+@pytest.mark.engines
 def test_a_failure_tells_all_and_its_seed_is_tried_first_the_next_time(project: Path) -> None:
     done = run(project, "test_echo.py::test_fails", "--universe-jobs", "2")
     assert done.returncode == 1

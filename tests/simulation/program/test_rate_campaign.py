@@ -45,6 +45,7 @@ def test_the_world_knows_how_far_a_clock_was_off() -> None:
     ]
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", ["unchecked_rates", "lonely_rates", "free_batches", "earned_twice"])
 def test_a_limit_with_a_safeguard_taken_away_is_found(mutant: str) -> None:
     result = explored(f"{mutant}:app", 5, duration_s=20.0).failing

@@ -27,6 +27,7 @@ def test_a_scan_that_misses_something_or_is_old_is_found(mutant: str, sentence: 
     assert sentence in result.message
 
 
+@pytest.mark.engines
 def test_expiry_indexes_counters_and_caches_raise_no_false_alarm() -> None:
     progress = explored("map_features:app", 6, duration_s=15.0).progress
     assert progress.verdicts == {Verdict.OK: 6}

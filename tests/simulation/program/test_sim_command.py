@@ -70,6 +70,7 @@ def beginning(line: str) -> str:
     return " ".join(re.sub(r"\d[\d,.]*", "#", line).replace("'", " ").split()[:2])
 
 
+@pytest.mark.engines
 def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
     """In one folder, one after the other, since some use what others leave."""
     commands = shown()
@@ -184,6 +185,7 @@ def started(folder: Path) -> subprocess.Popen[str]:
     return process
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     folder: Path, number: signal.Signals

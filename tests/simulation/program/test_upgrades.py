@@ -46,12 +46,14 @@ def new_shop(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.engines
 def test_the_shop_keeps_its_promises_while_it_is_upgraded(new_shop: Path) -> None:
     progress = upgraded("shop", new_shop, (str(ROOT / "examples"),), 12).progress
     assert progress.verdicts == {Verdict.OK: 12}
     assert progress.idle() == []
 
 
+@pytest.mark.engines
 def test_calls_and_ticks_in_flight_are_finished_by_either_version() -> None:
     with old_program(str(SOUND / "bank.py"), "bank", str(SOUND / "bank_v1.py")) as old:
         progress = upgraded("bank", SOUND, old, 8).progress
@@ -87,6 +89,7 @@ def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() ->
         )
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("name", "promise"),
     [

@@ -73,6 +73,7 @@ def left_out(
     return sizes
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("broken", [2, 3, 4, 5])
 def test_at_most_half_are_left_out(monkeypatch: pytest.MonkeyPatch, broken: int) -> None:
     assert max(left_out(monkeypatch, broken=broken)) == len(NODES) // 2

@@ -34,6 +34,7 @@ def after_ten_seconds(storms: ModuleType, course: object) -> list[float]:
     return course.goodput[int(storms.CAUSE_S[1]) + 10 :]  # type: ignore[attr-defined, no-any-return]
 
 
+@pytest.mark.engines
 def test_without_bounds_it_stays_when_its_cause_is_gone(
     storms: ModuleType, courses: Mapping[str, object]
 ) -> None:
@@ -62,6 +63,7 @@ def test_with_a_budget_alone_it_is_over_when_the_queue_is(
     assert storms.recovered_after_s(course) is not None
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("seed", [2, 3, 4])
 def test_other_universes_recover_as_well(storms: ModuleType, seed: int) -> None:
     assert storms.recovered_after_s(storms.storm(storms.PROTECTED, seed=seed)) <= 10

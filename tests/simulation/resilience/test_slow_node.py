@@ -77,6 +77,7 @@ HEALTHY: dict[str, float] = {}
 SLOW = {"b": 10.0}
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("policy", [Policy(), Policy(hedge=Hedge())], ids=["default", "hedged"])
 @pytest.mark.parametrize("slow", [SLOW, {"b": 100.0}], ids=["ten times", "a hundred times"])
 def test_one_slow_node_of_five_costs_less_than_a_tenth(policy: Policy, slow: dict[str, float]) -> None:

@@ -63,6 +63,7 @@ def test_the_promise_holds(scenario: Any) -> None:
         simulate(scenario, seed)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("scenario", STORMS)
 def test_the_promise_holds_in_a_storm(scenario: Any) -> None:
     for seed in SEEDS:

@@ -19,6 +19,7 @@ def universe(seed: int, scenario: str, *arguments: object) -> Any:
     return result
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(("seed", "faults"), [(0, False), (1, True)])
 def test_the_attacker_gains_nothing(seed: int, faults: bool) -> None:
     result = universe(seed, "siege", faults)
@@ -30,6 +31,7 @@ def test_without_tls_the_attacks_succeed() -> None:
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_missing_defence_is_found(mutant: str) -> None:
     result = universe(0, "siege", False, mutant)

@@ -10,6 +10,7 @@ import pytest
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("scenario", "universes", "verdict"),
     [

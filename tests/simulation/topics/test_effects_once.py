@@ -121,6 +121,7 @@ def storm(kind: str, seed: int) -> None:
     simulate(partial(play, kind, 48, by_chance), seed)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 15))], ids=["few", "more"])
 def test_under_lost_answers_late_writes_pauses_and_kills(kind: str, seeds: range) -> None:
@@ -128,6 +129,7 @@ def test_under_lost_answers_late_writes_pauses_and_kills(kind: str, seeds: range
         storm(kind, seed)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("kind", ["transaction", "plain"])
 def test_with_a_kill_after_each_write(kind: str) -> None:
     writes = simulate(partial(play, kind, 12, {}.get))

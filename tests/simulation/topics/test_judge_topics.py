@@ -18,6 +18,7 @@ PATH = (str(HERE.parent / "program" / "programs"), str(HERE.parents[2] / "exampl
 FAULTS = ("crash", "pause", "scale", "partition", "engine")
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(("app", "universes"), [("courier:app", 8), ("fraud:app", 3)])
 def test_topics_keep_their_promises(app: str, universes: int) -> None:
     campaign = Campaign(
@@ -30,6 +31,7 @@ def test_topics_keep_their_promises(app: str, universes: int) -> None:
     assert not campaign.progress.undrained
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'oracle_mutants.py'}:mutated", (name,), PATH)

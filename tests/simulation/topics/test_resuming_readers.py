@@ -6,6 +6,7 @@ import asyncio
 import random
 from contextlib import suppress
 
+import pytest
 from safeguards import switch_off
 
 from coterie import App, CoterieError, Event
@@ -69,6 +70,7 @@ async def with_a_cache_that_hides_its_evictions(world: World) -> None:
     await resuming(world)
 
 
+@pytest.mark.engines
 def test_readers_resume_under_faults() -> None:
     for result in explore_pinned(
         Target(f"{__file__}:resuming"), [Request(seed=n) for n in range(12)], jobs=1

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from coterie.testing.simulation import Request, Target, Verdict, explore_pinned
 
 FILE = Path(__file__).parent / "topic_scenarios.py"
 
 
+@pytest.mark.engines
 def test_effects_happen_once_and_in_order() -> None:
     requests = [Request(seed=seed) for seed in range(20)]
     for result in explore_pinned(Target(f"{FILE}:under_faults"), requests, jobs=2):

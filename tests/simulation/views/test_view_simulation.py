@@ -35,6 +35,7 @@ def test_results_and_callbacks_are_exact(versions: tuple[int, ...]) -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 def test_the_node_may_die_at_every_commit() -> None:
     (undisturbed,) = universes(1, "dying")
     assert undisturbed.verdict is Verdict.OK, undisturbed.detail
@@ -48,6 +49,7 @@ def test_a_takeover_under_load() -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("mutant", UPGRADES + RACES)
 def test_a_missing_safeguard_is_found(mutant: str) -> None:
     scenario: Any = ("racing",) if mutant in RACES else ("deploying", (1, 2), False)

@@ -31,6 +31,7 @@ def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) 
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("safeguard", "scenario"),
     [
@@ -55,6 +56,7 @@ def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("safeguard", ["workflows: check of a queue's places", "workflows: freeing places"])
 def test_a_queue_without_a_safeguard_is_found(safeguard: str) -> None:
     requests = [Request(seed=seed) for seed in range(10)]
@@ -65,6 +67,7 @@ def test_a_queue_without_a_safeguard_is_found(safeguard: str) -> None:
         found.close()  # type: ignore[attr-defined]
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_runs_change_hands_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [Request(seed=1)])

@@ -87,6 +87,7 @@ def test_saved_results_can_be_shown(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert "| put | 1 | ours | 800 per s | 800 to 800 |  | 0.80x raw | >= 900 per s: missed (800) |" in shown
 
 
+@pytest.mark.engines
 def test_the_harness_runs(tmp_path: Path) -> None:
     saved = tmp_path / "saved.json"
     done = subprocess.run(

@@ -263,7 +263,7 @@ def _declare(
     return _action(verb, lambda *_: change, title=title, consequence=consequence, done=done)(act)
 
 
-cancel_runs = _declare(
+cancel_runs: Callable[..., Awaitable[Changed]] = _declare(
     "cancel",
     _CANCEL,
     "Cancelled",
@@ -275,7 +275,7 @@ cancel_runs = _declare(
         coterie workflows cancel shop:app --with customer=ada
     """,
 )
-resume_runs = _declare(
+resume_runs: Callable[..., Awaitable[Changed]] = _declare(
     "resume",
     _RESUME,
     "Resumed",
@@ -287,7 +287,7 @@ resume_runs = _declare(
         coterie workflows resume shop:app --workflow checkout --yes
     """,
 )
-retry_runs = _declare(
+retry_runs: Callable[..., Awaitable[Changed]] = _declare(
     "retry",
     _RETRY,
     "Restarted",
@@ -299,7 +299,7 @@ retry_runs = _declare(
         coterie workflows retry shop:app --status failed --status cancelled --workflow checkout
     """,
 )
-terminate_runs = _declare(
+terminate_runs: Callable[..., Awaitable[Changed]] = _declare(
     "terminate",
     _TERMINATE,
     "Terminated",

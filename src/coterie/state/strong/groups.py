@@ -38,7 +38,7 @@ class _MemberDraft(Draft):
 
     def __init__(self, store: Store, entries: dict[str, Entry | None]) -> None:
         super().__init__(store)
-        self.refused = False
+        self.refused: bool = False
         self._entries = entries
 
     async def fetch(self, stored: str) -> Entry | None:

@@ -6,6 +6,7 @@ import random
 from typing import Any, NamedTuple
 
 from ..loop.loop import VirtualLoop
+from ..network.fabric import Fabric
 from ..network.sockets import Descriptors
 from ..network.stack import Stack
 from .files import Files
@@ -103,10 +104,10 @@ class Environment:
 
     def __init__(self, descriptors: Descriptors, stack: Stack, name: str, number: int) -> None:
         self.descriptors = descriptors
-        self.fabric = descriptors.fabric
+        self.fabric: Fabric = descriptors.fabric
         self.stack = stack
-        self.loop = stack.loop
-        self.hostname = stack.name
+        self.loop: VirtualLoop = stack.loop
+        self.hostname: str = stack.name
         self.pid: int = 1000 + number
         self.clock: HostClock = HostClock(self.loop)
         self.files: Files | None = None

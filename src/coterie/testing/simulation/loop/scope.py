@@ -127,7 +127,7 @@ class SimulatedTask(asyncio.Task[T]):
     _order: int
 
     def __init__(self, coro: Any, scope: Scope, **options: Any) -> None:
-        self.scope = scope  # First, since an eager task takes its first step while it is made.
+        self.scope: Scope = scope  # First, since an eager task takes its first step while it is made.
         super().__init__(coro, **options)
 
     def __hash__(self) -> int:

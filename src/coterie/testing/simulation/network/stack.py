@@ -97,7 +97,7 @@ class Stack(TcpStack):
 
     def lose_power(self) -> None:
         """Drop all connections without telling the peers, who then get no answer."""
-        self.up = False
+        self.up: bool = False
         self._free_ports()
         for endpoint in list(self.endpoints):
             endpoint.vanish()

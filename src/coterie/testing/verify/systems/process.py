@@ -92,7 +92,7 @@ class Process(Child):
         """End the process in an orderly way, or kill it if that takes too long."""
         if self._process is not None and self._process.stdin is not None:
             self.resume()
-            self.state = "stopping"
+            self.state: str = "stopping"
             self._process.stdin.close()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._process.wait(), _STOP_S)
