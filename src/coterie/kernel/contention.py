@@ -26,7 +26,7 @@ class Attempts:
     pause.
     """
 
-    MOST: ClassVar[int] = 100
+    MAX: ClassVar[int] = 100
 
     __slots__ = ("_entropy", "_made")
 
@@ -40,7 +40,7 @@ class Attempts:
     async def __anext__(self) -> int:
         """Return how many attempts have failed."""
         failed = self._made
-        if failed == self.MOST:
+        if failed == self.MAX:
             raise StopAsyncIteration
         self._made += 1
         if failed == 1:

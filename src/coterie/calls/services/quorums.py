@@ -31,7 +31,7 @@ from .spec import MethodSpec
 
 __all__ = ["Quorum", "Replicated", "ask_quorum"]
 
-_MOST = 64
+_MAX_NODES = 64
 _SHOWN = 80
 """How many characters of each answer an error message has."""
 
@@ -43,9 +43,9 @@ class Quorum(msgspec.Struct, frozen=True):
     of: int
 
     def __post_init__(self) -> None:
-        if not 1 <= self.agreeing <= self.of <= _MOST:
+        if not 1 <= self.agreeing <= self.of <= _MAX_NODES:
             raise InvalidArgument(
-                f"a quorum is of 1 to {_MOST} nodes, of which at least one and not more than all agree, "
+                f"a quorum is of 1 to {_MAX_NODES} nodes, of which at least one and not more than all agree, "
                 f"not {self.agreeing} of {self.of}",
                 hint="for instance client.quorum(2, of=3)",
             )

@@ -21,7 +21,7 @@ _MAX_WAITING = 8
 """How many messages wait until a channel is connected. Older ones are dropped."""
 
 
-class _Connection:
+class _PeerLink:
     __slots__ = ("channel", "connected", "waiting")
 
     def __init__(self, channel: Channel) -> None:
@@ -45,7 +45,7 @@ class Connections:
         self._most = most
         self._timeout_s = timeout_s
         self._background = Background(entropy.random)
-        self._connections: OrderedDict[str, _Connection] = OrderedDict()
+        self._connections: OrderedDict[str, _PeerLink] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -54,7 +54,7 @@ class Connections:
         """Send `body` if that is possible. Never waits or raises."""
         connection = self._connections.get(address)
         if connection is None:
-            connection = self._connections[address] = _Connection(self._channels[address])
+            connection = self._connections[address] = _PeerLink(self._channels[address])
             if len(self._connections) > self._most:
                 self._drop(next(iter(self._connections)))
         else:
@@ -66,7 +66,7 @@ class Connections:
             self._background.run(f"connecting to {address}", partial(self._open, connection))
         connection.waiting.append(body)
 
-    async def _open(self, connection: _Connection) -> None:
+    async def _open(self, connection: _PeerLink) -> None:
         try:
             await self._connect(connection.channel, self._timeout_s)
         except (CoterieError, Failure):

@@ -16,7 +16,7 @@ from .names import checked_name, scoped
 
 __all__ = ["Sequence"]
 
-_MOST = 1_000_000
+_MAX_NUMBERS = 1_000_000
 _MAX_BLOCKS = 10_000
 _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(int, "a sequence")
@@ -46,8 +46,8 @@ class Sequence:
     """
 
     def __init__(self, name: str, *, block: int = 100, per_tenant: bool = False) -> None:
-        if type(block) is not int or not 1 <= block <= _MOST:
-            raise InvalidArgument(f"a sequence is taken in blocks of 1 to {_MOST}, not {block!r}")
+        if type(block) is not int or not 1 <= block <= _MAX_NUMBERS:
+            raise InvalidArgument(f"a sequence is taken in blocks of 1 to {_MAX_NUMBERS}, not {block!r}")
         self.name: str = checked_name("a sequence", name)
         self.block: int = block
         self.per_tenant: bool = per_tenant
@@ -65,8 +65,8 @@ class Sequence:
 
     async def reserve(self, count: int) -> range:
         """Return `count` numbers in a row. Raises as `next` does."""
-        if not 1 <= count <= _MOST:
-            raise InvalidArgument(f"one can have 1 to {_MOST} numbers at once, not {count}")
+        if not 1 <= count <= _MAX_NUMBERS:
+            raise InvalidArgument(f"one can have 1 to {_MAX_NUMBERS} numbers at once, not {count}")
         here = bound()
         kind, name = scoped("sequence", self.name, per_tenant=self.per_tenant)
         key = f"{here.app}/{kind}/{quoted(name)}"
@@ -106,6 +106,6 @@ class Sequence:
             block.end, block.version = start + size, version
             return
         raise Conflict(
-            f"the sequence {self.name!r} lost each of {Attempts.MOST} races",
+            f"the sequence {self.name!r} lost each of {Attempts.MAX} races",
             hint="take larger blocks at a time",
         )

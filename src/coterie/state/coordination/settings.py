@@ -32,7 +32,7 @@ _log = logging.getLogger("coterie.coordination")
 M = TypeVar("M")
 
 
-class _Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class _StoredVersion(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A version as the Store has it."""
 
     number: int
@@ -43,7 +43,7 @@ class _Record(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_Record).decode
+_decode = msgspec.msgpack.Decoder(_StoredVersion).decode
 
 
 class SettingsVersion(msgspec.Struct, Generic[M], frozen=True):
@@ -244,7 +244,7 @@ class Settings(Generic[M]):
                 encoded = self._unknown.keep(self._record(before.value).value, encoded)
             # Decoded again, as other nodes will do: a dataclass does not check its types.
             value = self._checked(self._codec.decode(encoded))
-            record = _Record(
+            record = _StoredVersion(
                 number=newest + 1,
                 value=encoded,
                 node=here.node,
@@ -266,12 +266,12 @@ class Settings(Generic[M]):
             version = SettingsVersion(record.number, value, record.node, record.at, note)
             self._feed().accept(data)  # `current` has it at once on the node that set it.
             return version
-        raise Conflict(f"{self.name} changed during each of {Attempts.MOST} attempts to set it")
+        raise Conflict(f"{self.name} changed during each of {Attempts.MAX} attempts to set it")
 
     def _number(self, entry: Entry | None) -> int:
         return 0 if entry is None else self._record(entry.value).number
 
-    def _record(self, value: bytes) -> _Record:
+    def _record(self, value: bytes) -> _StoredVersion:
         try:
             return _decode(value)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:

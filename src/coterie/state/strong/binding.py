@@ -256,7 +256,7 @@ class MapBinding(Generic[V]):
                 if error.code != Conflict.code:
                     raise  # `Fenced` or `AlreadyExists`: no later attempt can succeed.
         raise Conflict(
-            f"entries of the map {self.values.name!r} changed during each of {Attempts.MOST} attempts",
+            f"entries of the map {self.values.name!r} changed during each of {Attempts.MAX} attempts",
             hint="spread the writes over several keys",
         )
 

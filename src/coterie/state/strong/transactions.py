@@ -349,7 +349,7 @@ class Transactional(SelfRecording, Generic[P, R]):
             finally:
                 await branches.close()
         raise Conflict(
-            f"{self!r} lost each of {Attempts.MOST} races for what it reads",
+            f"{self!r} lost each of {Attempts.MAX} races for what it reads",
             hint="read fewer shared keys, or spread the writes over several keys",
         )
 

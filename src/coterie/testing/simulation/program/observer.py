@@ -25,7 +25,7 @@ _EVERY_S = 5.0
 """How long the clients run between two checks."""
 _QUIET_S = 1.0
 """How long to hold the clients back until nothing is under way."""
-_LOOK_S = 2.0
+_CHECK_TIMEOUT_S = 2.0
 """How long a check may take while faults happen."""
 _POLL_S = 0.25
 
@@ -80,7 +80,7 @@ class PromiseChecker:
             for declared in app.invariants:
                 before = (book.activity, self._stage.changes)
                 try:
-                    async with asyncio.timeout(_LOOK_S):
+                    async with asyncio.timeout(_CHECK_TIMEOUT_S):
                         problem = await self._broken(app, declared)
                 except (CoterieError, TimeoutError):
                     return

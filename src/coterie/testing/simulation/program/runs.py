@@ -24,7 +24,7 @@ T = TypeVar("T")
 SETTLE_S = 60.0
 """How long runs may take to end after the faults. Those that sleep or wait for a signal need not."""
 _POLL_S = 0.5
-_MOST = 10_000
+_MAX_RUNS = 10_000
 
 
 async def settle_runs(app: App, found: Counter[str]) -> Failed | None:
@@ -40,7 +40,9 @@ async def settle_runs(app: App, found: Counter[str]) -> Failed | None:
     while loop.time() < end_s and await _answer(partial(_are_busy, runs), end_s):  # noqa: ASYNC110 - it ends
         await asyncio.sleep(_POLL_S)
     stuck = None
-    for head in await _answer(partial(find_runs, runs, Filter(statuses=tuple(Status)), limit=_MOST), end_s):
+    for head in await _answer(
+        partial(find_runs, runs, Filter(statuses=tuple(Status)), limit=_MAX_RUNS), end_s
+    ):
         found[head.status.value] += 1
         if stuck is None and not head.has_ended:
             stuck = await _answer(partial(_why_stuck, app, runs, head), end_s)
@@ -59,7 +61,7 @@ async def _answer(ask: Callable[[], Awaitable[T]], end_s: float) -> T:
 
 
 async def _resume(runs: Runs) -> None:
-    for head in await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=_MOST):
+    for head in await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=_MAX_RUNS):
         await runs.resume(head.path)
 
 
