@@ -492,4 +492,4 @@ def cache_few_events(patch: pytest.MonkeyPatch) -> None:
 @safeguard("views: retrying conflicts")
 def give_up_at_a_conflict(patch: pytest.MonkeyPatch) -> None:
     """Each conflict of a transaction is its last."""
-    patch.setattr(Attempts, "MOST", 1)
+    patch.setattr(Attempts, "MAX", 1)

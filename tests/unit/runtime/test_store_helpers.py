@@ -66,7 +66,7 @@ async def test_a_node_stops_relying_on_a_lease_before_the_engine_can_expire_it(s
 
 
 async def test_attempts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Attempts, "MOST", 4)
+    monkeypatch.setattr(Attempts, "MAX", 4)
     assert [failed async for failed in Attempts(SystemEntropy())] == [0, 1, 2, 3]
 
 

@@ -272,7 +272,7 @@ async def test_a_race_that_is_never_won_ends(
     async def add(txn: Transaction) -> None:
         txn.put(accounts, "a", await txn.get(accounts, "a", 0) + 1)
 
-    monkeypatch.setattr(Attempts, "MOST", 5)
+    monkeypatch.setattr(Attempts, "MAX", 5)
     with pytest.raises(Conflict, match="lost each of 5 races"):
         await add()
 
