@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -14,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from free_ports import free_ports
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 PROGRAM = next(
@@ -21,12 +21,6 @@ PROGRAM = next(
 )
 COTERIE = str(Path(sys.executable).with_name("coterie"))
 STEPS = re.findall(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", README, re.MULTILINE)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port: int = server.getsockname()[1]
-        return port
 
 
 def run(command: str, folder: Path) -> str:
@@ -47,7 +41,7 @@ def folder(tmp_path: Path) -> Path:
 @pytest.fixture
 def port(folder: Path) -> Iterator[int]:
     """Run the first step, `coterie up`, at another port than the README's, and wait for its three nodes."""
-    port = free_port()
+    port = free_ports(3)
     command, _ = STEPS[0]
     assert command.startswith("coterie up hello.py")
     words = [COTERIE, *shlex.split(command)[1:], "--http", f"127.0.0.1:{port}", "--json"]

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -12,6 +11,7 @@ from typing import Any
 
 import psutil
 import pytest
+from free_ports import free_ports
 
 from coterie.testing.lab.tls import make_certificates
 
@@ -34,8 +34,7 @@ COTERIE = (sys.executable, "-m", "coterie")
 def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("e")  # Short enough for a Unix socket.
     made = asyncio.run(make_certificates(folder, []))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_ports()
     (folder / "plant.py").write_text(PROGRAM)
     (folder / "both.pem").write_text(made.certificate.read_text() + made.key.read_text())
     tls = 'certificate = "member.pem"\nprivate_key = "member.key"\nclient_ca = "ca.pem"'

@@ -11,11 +11,12 @@ import signal
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import httpx
+from free_ports import free_ports
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, alive, clean_environment, eventually
 
 Start = Callable[..., Coterie]
@@ -91,13 +92,9 @@ def test_what_is_wrong_from_the_start_is_not_tried_again(start: Start) -> None:
 @contextmanager
 def two_ports() -> Iterator[tuple[int, int]]:
     """Give two neighbouring ports, the first free and the second taken."""
-    while True:
-        with closing(socket.create_server(("127.0.0.1", 0))) as taken:
-            port = taken.getsockname()[1]
-            with suppress(OSError):
-                socket.create_server(("127.0.0.1", port - 1)).close()
-                yield port - 1, port
-                return
+    port = free_ports(2)
+    with socket.create_server(("127.0.0.1", port + 1)):
+        yield port, port + 1
 
 
 def test_a_second_signal_goes_on_to_the_nodes(start: Start, tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from redis.asyncio import Redis
@@ -23,9 +23,7 @@ __all__ = ["Writers", "eventually", "follow", "open_redis", "raw"]
 
 @asynccontextmanager
 async def open_redis(url: str, **bounds: Any) -> AsyncIterator[RedisEngine]:
-    config = RedisConfig.from_url(url)
-    known = {name: getattr(config, name) for name in RedisConfig.__slots__}
-    engine = await RedisEngine.open(RedisConfig(**(known | bounds)), SystemEntropy())
+    engine = await RedisEngine.open(replace(RedisConfig.from_url(url), **bounds), SystemEntropy())
     try:
         yield engine
     finally:
