@@ -36,6 +36,7 @@ def test_every_trial_of_an_app_does_the_same_twice(app: str, seeds: int) -> None
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("scenario", ["reads_a_real_clock", "sends_an_address"])
 def test_what_escapes_is_found(scenario: str) -> None:
     (found,) = audit(Target(str(HERE / f"scenarios.py:{scenario}")), [7])

@@ -103,6 +103,7 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("declare", "runs"),
     [

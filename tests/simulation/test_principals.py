@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from coterie import (
     App,
     PermissionDenied,
@@ -58,6 +60,7 @@ async def visit() -> None:
             assert answer == user != "eve"
 
 
+@pytest.mark.engines
 def test_nobody_gets_the_answer_of_another(tmp_path: Path) -> None:
     command = [
         sys.executable,

@@ -134,6 +134,7 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
         await writers.check()
 
 
+@pytest.mark.engines
 def test_commands_http_and_moving_the_data(tmp_path: Path) -> None:
     def run(*words: str) -> str:
         ended = command(*words, folder=tmp_path)

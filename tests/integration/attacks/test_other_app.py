@@ -206,6 +206,7 @@ def test_mistakes_in_contracts() -> None:
         App("web").service(export="1.0")(Public)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("test", "safeguard"),
     [

@@ -83,6 +83,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
         pass
 
 
+@pytest.mark.engines
 def test_what_is_scheduled_is_shown_while_it_runs_and_afterwards(place: Place) -> None:
     found = place.until(
         lambda jobs: (

@@ -83,6 +83,7 @@ def depot(tmp_path: Path) -> Iterator[Depot]:
     depot.process.communicate()
 
 
+@pytest.mark.engines
 def test_locks_are_listed_a_deadlock_is_named_and_a_lock_taken_away(depot: Depot) -> None:
     while not (facts := depot.facts())["deadlocks"]:
         pass

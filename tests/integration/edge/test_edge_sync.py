@@ -201,6 +201,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("safeguard", MUTANTS)
 async def test_a_broken_edge_is_found(safeguard: str) -> None:
     with fails_without(safeguard):

@@ -162,6 +162,7 @@ def watch(command: list[str]) -> bytes:
     return seen
 
 
+@pytest.mark.engines
 async def test_the_command(tmp_path: Path) -> None:
     command = [
         sys.executable,

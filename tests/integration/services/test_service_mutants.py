@@ -271,6 +271,7 @@ async def check(broken: Mutant, *, within_s: float) -> None:
         await broken.caught_by(place)
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("name", MUTANTS)
 async def test_mutants_are_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = MUTANTS[name]

@@ -56,6 +56,7 @@ def test_machines_are_told_in_one_object(tmp_path: Path) -> None:
     assert (tmp_path / "h.jsonl").stat().st_size > 0
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -50,6 +50,7 @@ async def test_what_is_broken_is_found(how: str, workload: str, promise: str) ->
     assert report.exit_code() == 1
 
 
+@pytest.mark.engines
 async def test_a_lock_without_its_fence_is_found() -> None:
     report = await run("unfenced", "lock", time_s=3.5)
     found = {j.promise.name: j.standing for j in report.judgements}
@@ -76,6 +77,7 @@ def test_each_mutant_is_tried() -> None:
     tried = {
         mark.args[1][n][0]
         for mark in test_what_is_broken_is_found.pytestmark  # type: ignore[attr-defined]
+        if mark.name == "parametrize"
         for n in range(len(mark.args[1]))
     }
     assert tried | {"unfenced", "read-only", "none"} == BROKEN.keys()

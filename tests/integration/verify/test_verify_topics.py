@@ -40,6 +40,7 @@ async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> N
         assert judgement.standing is Standing.KEPT, str(judgement.verdict)
 
 
+@pytest.mark.engines
 async def test_consumers_that_forget_their_offsets_are_found() -> None:
     program = f"{Path(__file__).with_name('broken_consumers.py')}:app"
     system = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=program, topics=True)

@@ -124,6 +124,7 @@ PIECES = st.one_of(
 )
 
 
+@pytest.mark.engines
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pieces=st.lists(PIECES, max_size=8))
 def test_bytes_of_any_kind_leave_the_server_well(runner: asyncio.Runner, pieces: list[bytes]) -> None:

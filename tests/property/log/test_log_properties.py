@@ -80,6 +80,7 @@ class KeepsTheDeleted(MemoryLog):
             self._topics[topic] = kept
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     "broken", [CountsWhatIsLeft, TrimsOneMore, MixesAppends, SkipsAtTheLimit, KeepsTheDeleted]
 )

@@ -16,6 +16,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
+import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
@@ -147,6 +148,7 @@ async def outcome(kind: str, service: type, value: Any) -> list[str]:
     return seen
 
 
+@pytest.mark.engines
 @settings(deadline=None, max_examples=150)
 @given(st.data())
 def test_in_process_and_over_the_wire_it_is_the_same(data: st.DataObject) -> None:

@@ -16,6 +16,7 @@ def seeds(count: int) -> list[Request]:
     return [Request(seed=seed) for seed in range(count)]
 
 
+@pytest.mark.engines
 def test_a_new_leader_leads_within_a_lease_and_a_fifth() -> None:
     results = list(explore_pinned(Target(f"{FILE}:failover"), seeds(10), jobs=2))
     for result in results:

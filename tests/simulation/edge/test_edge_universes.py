@@ -32,6 +32,7 @@ def test_a_broken_edge_is_found(mutant: str) -> None:
     assert any(result.verdict is Verdict.VIOLATED for result in universes(mutant, 20))
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("scenario", "verdict"),
     [("scenario", Verdict.OK), ("never_uploads", Verdict.VIOLATED), ("never_downloads", Verdict.VIOLATED)],

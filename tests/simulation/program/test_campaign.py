@@ -48,6 +48,7 @@ def test_the_shop_keeps_its_promises() -> None:
     assert progress.idle() == []
 
 
+@pytest.mark.engines
 def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     progress = explored("shop:app", 3, faults=("scale",)).progress
     assert progress.verdicts == {Verdict.OK: 3}

@@ -84,6 +84,7 @@ def test_the_commands_of_the_page_do_what_it_says(folder: Path) -> None:
         assert [line for line in missing if not line.startswith(("The map", "    ", "  at"))] == []
 
 
+@pytest.mark.engines
 def test_a_failure_is_told_to_people(folder: Path) -> None:
     done = run(
         "sim", "counters.py:torn", "--time", "20s", "--faults", "none", "--universes", "10", cwd=folder
@@ -148,6 +149,7 @@ def test_what_could_not_be_judged_is_told(capsys: pytest.CaptureFixture[str]) ->
     assert f"{line}, rate limit web in 1 universe" in capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -201,6 +203,7 @@ def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     assert alive == []
 
 
+@pytest.mark.engines
 def test_its_universes_end_with_it_also_when_it_is_killed(folder: Path) -> None:
     with started(folder) as process:
         below = psutil.Process(process.pid).children(recursive=True)

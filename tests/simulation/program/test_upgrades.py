@@ -80,6 +80,7 @@ def test_workflows_whose_version_is_gone_are_found(tmp_path: Path) -> None:
     assert "the program does not declare travel version 1 any more" in failing.message
 
 
+@pytest.mark.engines
 def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() -> None:
     with old_program(str(BROKEN / "moved_step.py"), "moved_step", str(BROKEN / "moved_step_v1.py")) as old:
         campaign = upgraded("moved_step", BROKEN, old, 10, duration_s=30.0, faults=("kill", "crash"))

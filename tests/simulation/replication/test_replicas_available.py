@@ -13,6 +13,7 @@ from coterie.state.merged import roster
 KEYS = [f"k{number}" for number in range(8)]
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     "steps",
     [

@@ -167,6 +167,7 @@ async def test_lost_disks_and_lost_nodes_are_rebuilt(site: Site, monkeypatch: py
     assert {holders(site, key) for key in KEYS} == {"bc"}
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_STORMS", "3"))))
 @simulated
 async def test_no_storm_loses_or_repeats_an_increment(
@@ -221,6 +222,7 @@ def test_a_broken_hand_off_is_caught(safeguard: str) -> None:
         MUTANTS[safeguard]()
 
 
+@pytest.mark.engines
 def test_quorums_overlap_in_universes_of_faults() -> None:
     command = [sys.executable, "-m", "coterie", "sim", str(Path(__file__).with_name("quorums.py"))]
     command += ["--nodes=5", "--time=6s", "--intensity=10", "--universes=4", "--jobs=1", "--shrink=0"]

@@ -81,6 +81,7 @@ def most_beyond(through: list[float]) -> float:
     )
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("seed", range(4))
 def test_no_span_of_time_has_more_than_the_burst_and_its_rate(seed: int) -> None:
     through, _ = let_through(seed, faults=True)

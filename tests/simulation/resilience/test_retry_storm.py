@@ -44,6 +44,7 @@ def test_without_bounds_it_stays_when_its_cause_is_gone(
     assert storms.recovered_after_s(course) is None
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("variant", ["both", "limit of the service"])
 def test_with_them_it_is_over_within_ten_seconds(
     storms: ModuleType, courses: Mapping[str, object], variant: str

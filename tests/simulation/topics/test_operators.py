@@ -125,6 +125,7 @@ async def replay_under_faults(kind: str, operators_store: Callable[[Store], Any]
         assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("scenario", [rewind_under_faults, replay_under_faults])
 @pytest.mark.parametrize("seeds", [range(1), range(1, 12)], ids=["one", "more"])

@@ -25,6 +25,7 @@ def test_every_trip_completes_or_is_undone() -> None:
     assert trips == 20 * 24
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize("scenario", ["paused_owner", "racing_signals"])
 def test_neither_a_node_that_stood_still_nor_a_race_breaks_a_run(scenario: str) -> None:
     for result in explore_pinned(Target(f"{FILE}:{scenario}"), [Request(seed=seed) for seed in range(3)]):
@@ -50,6 +51,7 @@ def test_a_missing_safeguard_is_found(safeguard: str, scenario: str) -> None:
         found.close()  # type: ignore[attr-defined]
 
 
+@pytest.mark.engines
 def test_a_queue_is_never_too_full_and_each_run_has_its_turn() -> None:
     requests = [Request(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
@@ -74,6 +76,7 @@ def test_runs_change_hands_safely(name: str) -> None:
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
+@pytest.mark.engines
 @pytest.mark.parametrize(
     ("safeguard", "name"),
     [
