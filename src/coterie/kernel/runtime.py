@@ -111,7 +111,7 @@ class Runtime:
         """The root call: handles work in code for which it is the current one."""
         self.sessions: Sessions | None = None
         """Starts causal sessions, if the app has any."""
-        if "sessions" in app.features:
+        if "sessions" in app.features and not config.edge:
             self.sessions = self.bindings[Sessions] = Sessions(app.name)
             self.call.session = self.sessions.start()
         self.operations: Operations = Operations((*observers, *app.observers), ports.clock.monotonic)

@@ -37,6 +37,7 @@ tags = app.map(
 unruled = app.map("unruled", Counter, consistency="eventual")
 hidden = app.map("hidden", Counter, consistency="eventual", read=SENSOR)
 stock = app.map("stock", int, read=OWN, write=OWN)
+inbox = app.map("inbox", int, write=OWN)
 visits = app.map("visits", AddWinsSet[str], consistency="eventual", read=OWN, write=OWN, per_tenant=True)
 prices = app.map("prices", int, read=OWN, write=OWN, per_tenant=True)
 app.tenants(Quota(stored_bytes=5000))
@@ -90,7 +91,7 @@ office = app.client(Office)
 
 class Halls(Cluster):
     def __init__(self, nodes: int = 1, **gateway: Any) -> None:
-        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,visits,prices")
+        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,visits,prices,inbox")
         self._gateway = gateway
 
     async def _start(self, config: NodeConfig) -> Node:

@@ -3,9 +3,10 @@
 import asyncio
 
 import pytest
-from edge_kit import GATES, Halls, SoldOut, Tally, Vault, app, counts, office, resync, until
+from edge_kit import GATES, Halls, SoldOut, Tally, Vault, app, counts, inbox, office, resync, until
 
 from coterie import (
+    Conflict,
     DeadlineExceeded,
     Outcome,
     PermissionDenied,
@@ -96,3 +97,11 @@ async def test_local_services_run_offline_but_actors_never_run_on_an_edge() -> N
         async with connect(app, config=edge.config):
             with pytest.raises(Unsupported, match="hosts no actors"):
                 await app.client(Tally).for_key("k").add()
+
+
+async def test_an_edge_that_may_only_write_learns_that_a_key_exists() -> None:
+    async with Halls(api_keys=True) as c:
+        with c.on(await c.sensor("a", "")):
+            await inbox.put("a/1", 1, expect=0)
+            with pytest.raises(Conflict, match="exists"):
+                await inbox.put("a/1", 2, expect=0)

@@ -302,6 +302,17 @@ async def test_a_cache_is_bounded_and_a_watch_refreshes_it(limit: Any) -> None:
 
 
 @virtual
+async def test_a_cache_follows_changes_after_the_cluster_has_changed() -> None:
+    cache = numbers.cache(max_staleness_s=3600)
+    async with Cluster(app, nodes=1) as cluster:
+        for value in (1, 2, 3):
+            await numbers.put("a", value)
+            await asyncio.sleep(0.01)
+            assert await cache.get("a") == value
+            await cluster.add()
+
+
+@virtual
 async def test_a_lost_lease_fences_every_kind_of_write() -> None:
     async with Cluster(app, nodes=1):
         async with app.lock("door") as lease:

@@ -281,7 +281,7 @@ class _Expectation(Generic[V]):
     async def add_to(self, draft: Draft) -> None:
         """Make an attempt depend on the version. Raises `Conflict` if the entry is known to have another."""
         binding = self.binding
-        if self._sent and self.version != ABSENT:
+        if self._sent and (self.version != ABSENT or binding.expiry is None):
             raise self._conflict()  # The Store has refused the last attempt, and no version comes back.
         # The Store cannot tell that an entry has expired. If one is in the way, reading it deletes it.
         may_expire = self._sent or self.ttl_s or (binding.expiry and binding.expiry.in_use)

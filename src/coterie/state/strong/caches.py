@@ -61,9 +61,9 @@ class MapCache(Generic[V]):
 
     def _contents(self, binding: MapBinding[V]) -> _Contents:
         """Return what this process has cached. The first use makes it, and starts the watch."""
-        bindings = current().bindings
+        catalog = current().bindings[Catalog]
+        bindings = catalog.runtime.bindings  # The node's own: the code of a test runs with a copy.
         if (contents := bindings.get((_Contents, self))) is None:
-            catalog = bindings[Catalog]
             contents = bindings[_Contents, self] = _Contents(catalog, binding, self)
             if self.watch:
                 if (watch := bindings.get((_Watch, self.mapping))) is None:
