@@ -138,7 +138,10 @@ def issue(
     app, authority, directory = program.app, _authority(_file(program, ca)), out or Path(f"{name}.tls")
 
     async def write(_: Runtime) -> None:
+        is_new = not directory.exists()
         authority.issue_files(directory, app.name, name, time.time(), SystemEntropy(), lifetime_s=lifetime_s)
+        if is_new:  # By default, the key lies next to the program's source.
+            (directory / ".gitignore").write_text("*\n")
 
     _audited(program, write)
     _report_certificate(program, directory)

@@ -30,12 +30,13 @@ def find_clusters(options: Mapping[str, Any], members: int | None) -> dict[str, 
         for option in ("engine", "store", "log")
         if (value := options.get(option)) and ":" not in value
     }
+    usable = [each for each, (engine, _) in SERVERS.items() if engine.open]
     clusters: dict[str, lab.Cluster] = {}
     for option, name in names.items():
         if name not in lab.ENGINES:
             raise InvalidArgument(
                 f"--{option} is a URL or the name of an engine to start, not {name!r}",
-                hint=f"there are {', '.join(lab.ENGINES)}",
+                hint=f"there are {', '.join(usable)}",
             )
         find_storage(SERVERS[name][0].name)
         driver = lab.driver_of(name)
@@ -48,7 +49,7 @@ def find_clusters(options: Mapping[str, Any], members: int | None) -> dict[str, 
     if members is not None and not names:
         raise InvalidArgument(
             "--members is of an engine that is started here",
-            hint=f"name it, as in --engine etcd; there are {', '.join(lab.ENGINES)}",
+            hint=f"name it, as in --engine etcd; there are {', '.join(usable)}",
         )
     return {option: clusters[name] for option, name in names.items()}
 

@@ -155,6 +155,7 @@ class Command(click.Command):
 
 _ISSUE_INSTEAD = "run `coterie ca issue` where the CA is, and copy the files to the host"
 REMOVED_COMMANDS = {
+    "coterie splits": "keep all strong maps in one database, which `coterie map` shows",
     "coterie join": _ISSUE_INSTEAD,
     "coterie ca token": _ISSUE_INSTEAD,
     "coterie ca tokens": _ISSUE_INSTEAD,

@@ -49,8 +49,8 @@ def resolve(
     """
     path = (directory or Path()) / CONFIG_FILE
     file = _read_file(path)
-    for variable in environ:
-        if variable.startswith("COTERIE_"):
+    for variable, text in environ.items():
+        if variable.startswith("COTERIE_") and text:
             refuse_removed(variable.removeprefix("COTERIE_").lower(), f"environment ({variable})")
     settings: dict[str, Setting] = {}
     secrets: dict[str, Secret] = {}
@@ -131,7 +131,7 @@ def _parsed(option: Option, value: object, source: str) -> object:
     if isinstance(value, str) or (option.values.kind is float and type(value) is int):
         return option.values.parse(option.name, str(value))
     if option.values.kind is str:
-        given = "a secret number" if option.secret else repr(value)
+        given = f"a value of type {type(value).__name__}" if option.secret or option.url else repr(value)
         raise InvalidConfiguration(f"{option.name} must be text, not {given} [{source}]")
     return value
 

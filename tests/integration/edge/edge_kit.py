@@ -91,7 +91,9 @@ office = app.client(Office)
 
 class Halls(Cluster):
     def __init__(self, nodes: int = 1, **gateway: Any) -> None:
-        super().__init__(app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,visits,prices,inbox")
+        super().__init__(
+            app, nodes=nodes, lease_s=30, edge_maps="counts,tags,unruled,stock,visits,prices,inbox"
+        )
         self._gateway = gateway
 
     async def _start(self, config: NodeConfig) -> Node:

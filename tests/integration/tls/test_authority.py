@@ -77,6 +77,15 @@ async def test_any_host_can_deny_and_learns_when_it_hit_nobody(
     assert not await deny("web", site.directory)
 
 
+def test_git_ignores_an_issued_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: app)
+    main(["ca", "init", "shop"])
+    main(["ca", "issue", "shop", "web"])
+    assert Path("web.tls/tls.key").exists()
+    assert Path("web.tls/.gitignore").read_text() == "*\n"
+
+
 async def test_a_node_does_not_start_with_a_denied_or_expired_certificate(site: Site) -> None:
     site.issue("honest")
     store = (await site.node("honest")).runtime.ports.store

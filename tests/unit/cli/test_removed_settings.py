@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from coterie import App
 from coterie.cli.main import main
 from coterie.cli.options import REMOVED_COMMANDS
 from coterie.kernel.settings.config import OPTIONS, REMOVED
@@ -45,3 +46,17 @@ def test_a_removed_command_says_what_to_use_instead(command: str, capsys: pytest
         main([*command.split()[1:], "shop:app", "--json"])
     assert ended.value.code == 2
     assert json.loads(capsys.readouterr().out)["error"]["hint"] == REMOVED_COMMANDS[command]
+
+
+@pytest.mark.parametrize("line", ['store = ["{}"]', 'listen = "{}"', 'http = "{}"', 'advertise = "{}"'])
+def test_a_url_in_the_wrong_place_does_not_show_its_password(
+    line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("coterie.cli.options.load_app", lambda _: App("shop"))
+    Path("coterie.toml").write_text(line.format("nats://ada:hunter2@host"))
+    with pytest.raises(SystemExit):
+        main(["config", "shop:app", "--json"])
+    printed = capsys.readouterr().out
+    assert f"{line.split(maxsplit=1)[0]} must be" in printed
+    assert "hunter2" not in printed

@@ -40,7 +40,7 @@ REMOVED: dict[str, str] = {
 }
 """The settings that no longer exist, each with what to use instead."""
 
-_SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=|,\s*(?:postgres|postgresql|sqlite)://")
+_SPLIT = re.compile(r"(?:^|\s)[A-Za-z][\w-]*=\w+:|,\s*(?:postgres|postgresql|sqlite)://")
 """Finds `NAME=URL`, or a second database after a comma."""
 
 
@@ -287,7 +287,8 @@ def _check_address(name: str, address: str, alternative: str) -> None:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise InvalidConfiguration(
-            f"{name} must be HOST:PORT, or {alternative}, not {address!r}", hint="port 0 takes any free one"
+            f"{name} must be HOST:PORT, or {alternative}, not {mask_url(address)!r}",
+            hint="port 0 takes any free one",
         )
 
 
