@@ -20,22 +20,12 @@ from ...ports.store import ABSENT, Check, Commit, Put
 from .queues import HIGHEST
 from .records import LATEST, Head, Status, encode
 
-__all__ = ["Keys", "joined", "path_in_index"]
+__all__ = ["Keys", "path_in_index"]
 
 
 def path_in_index(key: str) -> str:
     """Return the name of the run that an index entry is about."""
     return "/".join(key.rsplit("/", 2)[1:])
-
-
-def joined(*commits: Commit) -> Commit:
-    """Return the commit that does what all of these do, or nothing."""
-    return Commit(
-        tuple(put for commit in commits for put in commit.puts),
-        tuple(key for commit in commits for key in commit.deletes),
-        tuple(dict.fromkeys(check for commit in commits for check in commit.checks)),
-        tuple(fence for commit in commits for fence in commit.fences),
-    )
 
 
 class Keys:

@@ -17,11 +17,12 @@ import msgspec
 
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Overloaded, Unavailable
 from ...kernel import Journal, StepRecord
+from ...kernel.commits import joined
 from ...kernel.sessions.session import Session
 from ...ports.background import backoff_s
 from ...ports.store import Check, Commit, Fence, Put, Store, version_of
 from .body import Stuck
-from .keys import Keys, joined
+from .keys import Keys
 from .payloads import MAX_BYTES, Payloads, pieces_of
 from .player import Lost
 from .records import Head, encode, past_records, read_answers

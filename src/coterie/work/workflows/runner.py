@@ -20,11 +20,12 @@ import msgspec
 
 from ...errors import Conflict, CorruptData, CoterieError
 from ...kernel import Runtime, read_all
+from ...kernel.commits import joined
 from ...kernel.telemetry import Counter, Meter
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.store import Check, Commit
 from .definition import WorkflowDefinition
-from .keys import joined, path_in_index
+from .keys import path_in_index
 from .ownership import delete, stale_pieces
 from .places import Places
 from .queues import Queue

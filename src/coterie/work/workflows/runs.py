@@ -25,6 +25,7 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step, ask
+from ...kernel.commits import joined
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...ports import Clock, Entropy, Store
 from ...ports.background import backoff_s, wait_at_most
@@ -33,7 +34,7 @@ from ...ports.context import CURRENT, Principal, current, save_session
 from ...ports.store import ABSENT, Change, Check, Commit, Put, version_of
 from ...ports.wire import to_failure
 from .definition import WorkflowDefinition
-from .keys import Keys, joined
+from .keys import Keys
 from .options import Options
 from .payloads import INLINE_BYTES, Payloads, pieces_of
 from .queries import Query

@@ -9,9 +9,9 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from ...kernel import StepRecord
+from ...kernel.commits import joined
 from ...ports.background import cancel_and_wait
 from ...ports.store import Check, Commit, Put, version_of
-from .keys import joined
 from .ownership import OwnedRun, is_cancelled
 from .player import Left, Player
 from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_signals

@@ -1,0 +1,52 @@
+"""Commits as values: joining several into one, and cutting a large one into parts that the engine takes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
+
+from ..ports.store import Check, Commit, Store
+
+__all__ = ["EXECUTION_KEYS", "erase", "in_parts", "joined", "size_of"]
+
+EXECUTION_KEYS = 8
+"""How many keys an execution may add to the commit of an effect. Every effect leaves room for them."""
+
+
+def size_of(commit: Commit) -> int:
+    """Return how many keys of a commit count towards the engine's `max_commit_keys`."""
+    return (
+        len(commit.puts) + len(commit.deletes) + len(commit.checks) + len(commit.fences) + len(commit.ranges)
+    )
+
+
+def joined(*commits: Commit) -> Commit:
+    """Return the commit that does what all of these do, or nothing. No two of them may write the same key."""
+    return Commit(
+        tuple([put for commit in commits for put in commit.puts]),
+        tuple([key for commit in commits for key in commit.deletes]),
+        tuple({check: None for commit in commits for check in commit.checks}),
+        tuple({fence: None for commit in commits for fence in commit.fences}),
+        tuple({read: None for commit in commits for read in commit.ranges}),
+    )
+
+
+def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Commit]:
+    """Cut writes that need not be atomic into commits that `store` takes, with room for `reserve` more keys.
+
+    Each part has all the conditions of `commit`. A commit that writes nothing has no parts.
+    """
+    limits, puts, deletes = store.guarantees, commit.puts, commit.deletes
+    conditions = size_of(commit) - len(puts) - len(deletes)
+    size = max(1, limits.max_commit_keys - conditions - reserve) if limits.multi_key_commit else 1
+    while puts or deletes:
+        rest = max(0, size - len(puts))
+        yield replace(commit, puts=puts[:size], deletes=deletes[:rest])
+        puts, deletes = puts[size:], deletes[rest:]
+
+
+async def erase(store: Store, keys: Iterable[str], checks: tuple[Check, ...] = ()) -> None:
+    """Delete any number of keys, in their order. Raises `Conflict` as soon as one of `checks` fails."""
+    for part in in_parts(store, Commit((), tuple(keys), checks)):
+        await store.commit(part)
