@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 from coterie import Unavailable
 from coterie.engines.memory.store import MemoryStore
+from coterie.kernel import clock
+from coterie.kernel.clock import ClusterClock
 from coterie.ports.store import ABSENT, Check, Commit, Entry, Put
-from coterie.state.strong import caches, counters, expiry, index_records, transactions
+from coterie.state.strong import caches, counters, index_records, transactions
 from coterie.state.strong.draft import Draft
-from coterie.state.strong.expiry import ClusterClock, Expiry
+from coterie.state.strong.expiry import Expiry
 from coterie.state.strong.index_binding import IndexBinding
 from coterie.state.strong.terms import target
 from coterie.state.strong.two_phase import Coordinator, Decision
@@ -130,13 +132,13 @@ def obey_every_timer(patch: pytest.MonkeyPatch) -> None:
 @safeguard("median of the clocks")
 def ask_nobody_the_time(patch: pytest.MonkeyPatch) -> None:
     """Each process expires entries by its own clock."""
-    patch.setattr(expiry, "_VOTERS", 0)
+    patch.setattr(clock, "_VOTERS", 0)
 
 
 @safeguard("fewer clocks cannot move the time")
 def follow_the_last_clock(patch: pytest.MonkeyPatch) -> None:
     """The one node that is left sets the time, however far its clock is from what all had agreed on."""
-    patch.setattr(expiry, "_MAX_STEP_S", math.inf)
+    patch.setattr(clock, "_MAX_STEP_S", math.inf)
 
 
 @safeguard("expiry needs an agreed time")
@@ -144,9 +146,9 @@ def agree_alone(patch: pytest.MonkeyPatch) -> None:
     """A process that reaches no node deletes entries by its own clock."""
     now = ClusterClock.now
 
-    async def agreed(clock: ClusterClock) -> tuple[float, float]:
-        medians, clock.agreed = await now(clock), True
-        return medians
+    async def agreed(self: ClusterClock) -> float:
+        time, self.agreed = await now(self), True
+        return time
 
     patch.setattr(ClusterClock, "now", agreed)
 

@@ -26,9 +26,9 @@ import click
 import msgspec
 
 from ..errors import InvalidArgument
-from ..gateway.admin.cluster import members_of
 from ..gateway.admin.registry import PROGRESS, Cli, Endpoint, Parameter, Table, endpoints, parameters_of
 from ..kernel import Runtime
+from ..kernel.members import members_of
 from ..node import App, NodeConfig
 from ..node.settings import Setting
 from . import options

@@ -14,6 +14,7 @@ from ..calls.services import Receiver, ServiceBlock, ServiceSpec
 from ..calls.services.contracts import Route
 from ..errors import InvalidConfiguration, Unsupported
 from ..kernel import Block, Runtime
+from ..kernel.clock import ClusterClock
 from ..kernel.declarations import Startable
 from ..kernel.telemetry import Family, gauge
 from ..ports.background import Background
@@ -121,7 +122,8 @@ class EdgeBlock(Block):
             function: object = job.function
             if not isinstance(function, Startable | Transactional):  # Those run in the centre only.
                 self._jobs.run(
-                    f"the schedule of {job.name!r}", JobRunner(_at_most_once(job), self._schedules).run
+                    f"the schedule of {job.name!r}",
+                    JobRunner(_at_most_once(job), self._schedules, self.runtime.bindings[ClusterClock]).run,
                 )
 
     async def retire(self) -> None:

@@ -10,6 +10,7 @@ from functools import partial
 
 from ..errors import CoterieError, InvalidArgument, Overloaded
 from ..kernel import Runtime, ask
+from ..kernel.clock import ClusterClock
 from ..kernel.membership import MembershipBlock
 from ..ports.background import Background
 from ..ports.log import Record
@@ -63,21 +64,25 @@ class Outbox:
                     await asyncio.sleep(0.005)
         await self._background.stop()
 
-    def put(self, partition: int, record: Record, after_s: float, id_: str) -> Put:
-        """Return the write that publishes a record. Raises `Overloaded` if the outbox is full."""
-        if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
-            raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
+    def put(self, partition: int, record: Record, id_: str, due: float | None) -> Put:
+        """Return the write that publishes a record, now or at `due`. Raises `Overloaded` if it is full."""
         ports = self._runtime.ports
         unique = ports.entropy.identifier()
         value = encode(with_header(record, ID, id_ or unique))
-        now = ports.clock.time()
         # The events of one commit are ordered by their keys, so these must rise even if the clock does not.
-        stamp_us = self._stamp_us = max(self._stamp_us + 1, int(now * 1e6))
-        if after_s:  # Counted from `now`: the stamp stays ahead after a wrong clock was set back.
-            prefix = self._keys.later(self._topic, partition)
-            return Put(f"{prefix}{now + after_s:017.6f}/{stamp_us:016}-{unique}", value)
+        stamp_us = self._stamp_us = max(self._stamp_us + 1, int(ports.clock.time() * 1e6))
+        if due is not None:
+            return Put(
+                f"{self._keys.later(self._topic, partition)}{due:017.6f}/{stamp_us:016}-{unique}", value
+            )
         self._admit(partition, len(value))
         return Put(f"{self._keys.outbox(self._topic, partition)}{stamp_us / 1e6:017.6f}/{unique}", value)
+
+    async def due(self, after_s: float) -> float | None:
+        """Return when an event with this delay is due, or None if it has no delay."""
+        if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
+            raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
+        return await self._runtime.bindings[ClusterClock].after(after_s) if after_s else None
 
     def _admit(self, partition: int, size: int) -> None:
         if partition in self._full:

@@ -162,7 +162,8 @@ class Publisher:
             if id_:
                 await self.publish_once(records[0], id_=id_, after_s=after_s)
             elif after_s or call.execution is not None:  # As a step, it happens once in an execution.
-                puts, partitions = zip(*[self.stage(record, after_s) for record in records], strict=True)
+                due = await self.outbox.due(after_s)
+                puts, partitions = zip(*[self.stage(record, due) for record in records], strict=True)
                 await commit_step(self._store, Commit(puts), f"publish {topic.name}")
                 for partition in set(partitions):
                     self.wake(partition)
@@ -210,18 +211,18 @@ class Publisher:
 
     # Through the outbox.
 
-    def stage(self, event: Record, after_s: float = 0.0, id_: str = "") -> tuple[Put, int]:
+    def stage(self, event: Record, due: float | None = None, id_: str = "") -> tuple[Put, int]:
         """Return the write that publishes an event, and its partition. `wake` that after the commit."""
         if self._mismatch:
             raise self._wrong_partitions(self._mismatch)
         # With room for the headers that it will get: a record that the Log refuses would block the relay.
         validate_records((with_header(event, id_, " " * 64),), self.log.guarantees)
         partition = self.partition_of(event.key)
-        return self.outbox.put(partition, event, after_s, id_), partition
+        return self.outbox.put(partition, event, id_, due), partition
 
     async def publish_once(self, event: Record, *, id_: str, after_s: float = 0.0) -> bool:
         """Publish an event; return false instead if one with this id was published within the last day."""
-        put, partition = self.stage(event, after_s, id_)
+        put, partition = self.stage(event, await self.outbox.due(after_s), id_)
         known = self._keys.id(self._topic.name, id_)
         while True:
             commit = Commit((put, Put(known, b"", await self._ids.lease())), (), (Check(known, ABSENT),))

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from ..kernel import Runtime
+from ..kernel.clock import ClusterClock
 from ..kernel.partitions.groups import Ownership
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
@@ -65,6 +66,7 @@ class Relay:
         self._publisher = publisher
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
+        self._cluster_clock = runtime.bindings[ClusterClock]
         self._log_clock = log_clock
         self._owner = owner
         self._outbox = keys.outbox(topic.name, owner.partition)
@@ -97,7 +99,7 @@ class Relay:
             plan = await self._next_plan(plan, ())
         while True:
             self._told.clear()
-            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due(self._clock.time()))
+            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due())
             for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, _MAX_EVENTS):
                 plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
@@ -106,7 +108,8 @@ class Relay:
             if (now := self._clock.monotonic()) >= self._trim_at:
                 self._trim_at = now + min(_TRIM_S, self._topic.retention_s)
                 await self._trim()
-            await wait_at_most(self._told, min(_TRIM_S, next_due - self._clock.time(), self._trim_at - now))
+            due_in_s = next_due - self._cluster_clock.time()
+            await wait_at_most(self._told, min(_TRIM_S, due_in_s, self._trim_at - now))
 
     async def _next_plan(self, appended: _Plan, entries: Sequence[Entry]) -> _Plan:
         """Number `entries`, and delete the events of the last plan from the outbox."""
@@ -127,9 +130,12 @@ class Relay:
             self._told.set()
         return sorted(entries, key=_order)
 
-    async def _due(self, now: float) -> tuple[list[Entry], float]:
+    async def _due(self) -> tuple[list[Entry], float]:
         """Return the first delayed events that are due, and when the next one is."""
         page = await self._store.scan(self._later, limit=1)
+        if not page.entries:
+            return [], math.inf
+        now = await self._cluster_clock.now()
         if page.more and _due_at(page.entries[0]) <= now:
             page = await self._store.scan(self._later, limit=_MAX_EVENTS)
         for count, entry in enumerate(page.entries):

@@ -36,6 +36,7 @@ from ..ports.log import Record
 from ..ports.ranges import Range
 from ..ports.store import Put, validate_key
 from ..state.strong import Transaction, Transactional
+from ..state.strong.draft import Chore, Draft
 from .definition import TopicDefinition
 from .events import SEEN, Event, escaped, with_header
 from .formats import Format, MessagePack, Pending, when_ready
@@ -101,15 +102,30 @@ class Topic(TopicDefinition[E]):
         return self, self.dead_letters
 
     def staged(
-        self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders
+        self, event: E, key: str | bytes | None, headers: GivenHeaders
     ) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
-        publisher = self.binding().sender
+        return self._stage(self._created(event, key, headers), None)
+
+    def delayed(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> Chore:
+        """Return what adds a delayed event to a transaction, once the cluster's clock has said the time."""
+        record = self._created(event, key, headers)
+
+        async def add(draft: Draft) -> None:
+            draft.events.append(self._stage(record, await self.binding().sender.outbox.due(after_s)))
+
+        return add
+
+    def _created(self, event: E, key: str | bytes | None, headers: GivenHeaders) -> Record:
         record = self._authorized(self.outgoing(event, key, headers))
         if (span := producing("create", self.name)) is not None:
             record = with_context(span, record)
             span.end()
-        put, partition = publisher.stage(record, after_s)
+        return record
+
+    def _stage(self, record: Record, due: float | None) -> tuple[Put, Callable[[], None]]:
+        publisher = self.binding().sender
+        put, partition = publisher.stage(record, due)
         return put, partial(publisher.wake, partition)
 
     async def publish(

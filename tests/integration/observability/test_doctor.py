@@ -21,11 +21,12 @@ from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
 from coterie.calls.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.cli.main import _cli
 from coterie.gateway.admin.checks import CHECKS
-from coterie.gateway.admin.cluster import TIMEOUT_S, members_of
+from coterie.gateway.admin.cluster import TIMEOUT_S
 from coterie.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
 from coterie.gateway.admin.doctor import doctor, gather
 from coterie.kernel import Runtime
 from coterie.kernel.detection import DetectionBlock, health
+from coterie.kernel.members import members_of
 from coterie.kernel.membership import MembershipBlock
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports.background import cancel_and_wait

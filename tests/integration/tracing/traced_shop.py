@@ -13,9 +13,9 @@ from typing import Any
 import httpx
 
 from coterie import App, Transaction, step
-from coterie.gateway.admin.cluster import members_of
 from coterie.gateway.admin.traces import Trace, trace
 from coterie.kernel import NodeConfig
+from coterie.kernel.members import members_of
 from coterie.kernel.telemetry.tracing import Tracer
 from coterie.node import Node
 from coterie.ports.context import CURRENT, trace_ids

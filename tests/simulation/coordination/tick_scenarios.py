@@ -27,6 +27,13 @@ from coterie.work.schedules.schedule import JobRunner
 DAY_S = 86400.0
 
 
+class RightClock(SystemClock):
+    """Stands in for the clock of a cluster."""
+
+    async def after(self, seconds: float) -> float:
+        return self.time() + seconds
+
+
 class Site:
     """Three nodes, and what their job did: how often each tick was started and had its effect."""
 
@@ -59,7 +66,7 @@ class Site:
 
         async def live() -> None:
             CURRENT.set(Call(name, Bindings({Coordination: here})))
-            await JobRunner(self.job, here, longest_sleep_s=DAY_S).run()
+            await JobRunner(self.job, here, RightClock(), longest_sleep_s=DAY_S).run()
 
         self.nodes[name] = (asyncio.create_task(live()), here)
 

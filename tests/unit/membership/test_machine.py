@@ -6,8 +6,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.kernel.members import View
 from coterie.kernel.membership import EventKind, Member, MemberState
-from coterie.kernel.membership.machine import View
 from coterie.ports.store import Batch, Change
 
 encode = msgspec.msgpack.encode

@@ -8,13 +8,14 @@ import msgspec
 
 from ...errors import NotFound
 from ...kernel import Runtime, read_all
+from ...kernel.members import members_of
 from ...kernel.names import unquoted
 from ...kernel.reading import pages
 from ...ports.store import Commit, version_of
 from ...work.actors import ActorSpec
 from ...work.actors.facts import ActiveActor, NodeActors
 from ...work.actors.records import PARTITIONS, group_keys, partition_of, read_reminder
-from .cluster import ask_all, members_of
+from .cluster import ask_all
 from .registry import Cli, action, find, query
 from .values import Limit, Tenant, for_tenant, json_of, shown
 

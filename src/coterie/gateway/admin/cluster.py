@@ -10,10 +10,10 @@ from typing import Generic, TypeVar
 
 from ...errors import CoterieError, DeadlineExceeded
 from ...kernel import Runtime, ask
-from ...kernel.membership import Member, MembershipBlock
+from ...kernel.members import Member, members_of
 from .facts import NodeFacts, NodeStatus, status_of
 
-__all__ = ["TIMEOUT_S", "Answers", "ask_all", "members_of", "node_statuses"]
+__all__ = ["TIMEOUT_S", "Answers", "ask_all", "node_statuses"]
 
 T = TypeVar("T")
 
@@ -33,12 +33,6 @@ class Answers(Generic[T]):
     def silent(self) -> list[str]:
         """The names of the nodes that gave no answer."""
         return [member.name for member in self.failed]
-
-
-def members_of(runtime: Runtime) -> list[Member]:
-    """Return the nodes that hold a lease, in the order of their names."""
-    members = (each for each in runtime.block(MembershipBlock).members if each.address)
-    return sorted(members, key=lambda member: (member.name, member.id))
 
 
 async def ask_all(

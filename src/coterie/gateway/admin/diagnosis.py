@@ -13,8 +13,8 @@ from ...edge.registry import EdgeRecord
 from ...events.facts import GroupFacts
 from ...kernel import PolicyEventKind
 from ...kernel.detection.health import DEATHS_S, RECENT_S, Health
+from ...kernel.members import MemberState
 from ...kernel.membership import Member
-from ...kernel.membership.machine import MemberState
 from ...kernel.telemetry.logs import ErrorGroup, redact
 from ...ports import Durability
 from ...state.coordination.inspection import Queue, deadlocks

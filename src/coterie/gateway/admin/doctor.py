@@ -15,6 +15,7 @@ from ...events.dead_letters import DeadLetters
 from ...events.facts import facts_of
 from ...kernel import Runtime
 from ...kernel.detection.health import RECENT_S, Health
+from ...kernel.members import members_of
 from ...kernel.membership import Member
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
@@ -23,7 +24,7 @@ from ...work.schedules.inspection import job_states
 from ...work.schedules.schedule import Job
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
-from .cluster import TIMEOUT_S, ask_all, members_of
+from .cluster import TIMEOUT_S, ask_all
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .edges import edges
 from .facts import NodeFacts

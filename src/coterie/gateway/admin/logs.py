@@ -10,8 +10,9 @@ import msgspec
 from ...errors import InvalidArgument, NotFound, Outcome, Unavailable
 from ...kernel import Runtime
 from ...kernel.logs import LevelChange, NodeErrors, NodeLevels
+from ...kernel.members import members_of
 from ...kernel.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
-from .cluster import ask_all, members_of
+from .cluster import ask_all
 from .registry import Cli, action, query
 
 __all__ = ["Errors", "For", "Levels", "errors", "log_levels", "set_log_level"]

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from ...kernel import Runtime
+from ...kernel.members import members_of
 from ...kernel.telemetry import Reading
 from ...kernel.telemetry.history import (
     DETAIL,
@@ -22,7 +23,7 @@ from ...kernel.telemetry.history import (
     Period,
     Summary,
 )
-from .cluster import ask_all, members_of
+from .cluster import ask_all
 from .registry import query
 
 __all__ = ["Activity", "Edge", "History", "NodeLoad", "Point", "Red", "Saturation", "Top", "history", "top"]

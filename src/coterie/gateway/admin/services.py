@@ -24,8 +24,9 @@ from ...calls.services import (
 )
 from ...errors import InvalidArgument, most_similar
 from ...kernel import NodeConfig, Runtime
+from ...kernel.members import members_of
 from ...ports.codec import type_name
-from .cluster import ask_all, members_of
+from .cluster import ask_all
 from .registry import Table, action, query
 from .values import for_tenant, schema_of
 

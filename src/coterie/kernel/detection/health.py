@@ -12,8 +12,8 @@ import msgspec
 from ...errors import CoterieError
 from ...ports.background import Background
 from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime, ask
+from ..members import Event, EventKind, MemberState
 from ..membership import Member, MembershipBlock
-from ..membership.machine import Event, EventKind, MemberState
 from ..telemetry.log_output import LogHandler
 
 __all__ = ["DEATHS_S", "RECENT_S", "Death", "Health", "HealthBlock", "Probe"]

@@ -1,7 +1,7 @@
 """Which nodes are in the cluster: a node is a member for as long as its lease in the Store lives."""
 
+from ..members import Event, EventKind, Member, MemberState
 from .block import MembershipBlock
 from .directory import Endpoint, MemberDirectory
-from .machine import Event, EventKind, Member, MemberState
 
 __all__ = ["Endpoint", "Event", "EventKind", "Member", "MemberDirectory", "MemberState", "MembershipBlock"]

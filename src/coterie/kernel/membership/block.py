@@ -15,9 +15,10 @@ from ...errors import CoterieError
 from ...ports.background import Background
 from ...version import __version__
 from .. import Block, Runtime, ask
+from ..clock import ClusterClock
+from ..members import Event, EventKind, Member, MemberState, View
 from ..telemetry import Family, counter, gauge
 from .directory import MemberDirectory
-from .machine import Event, EventKind, Member, MemberState
 from .membership import Membership, name_taken
 from .reachability import Reachability
 
@@ -29,7 +30,7 @@ _ANNOUNCE_S = 2.0
 
 
 class MembershipBlock(Block):
-    """Offers a `MemberDirectory` to the other blocks, and tells `followers` of each change."""
+    """Offers the `View`, a `MemberDirectory` and the `ClusterClock`, and tells `followers` of changes."""
 
     name = "membership"
 
@@ -50,8 +51,9 @@ class MembershipBlock(Block):
         self._background = Background(runtime.ports.entropy.random)
         self.directory: MemberDirectory = MemberDirectory(self.membership)
         runtime.bindings[MemberDirectory] = self.directory
+        runtime.bindings[View] = self.membership.view
+        self._clock = runtime.bindings[ClusterClock] = ClusterClock(runtime)
         runtime.control.answer("ping", lambda: runtime.id)
-        runtime.control.answer("time", runtime.ports.clock.time)
 
     async def open(self) -> None:
         await self.runtime.with_engine(self.membership.start)
@@ -129,6 +131,7 @@ class MembershipBlock(Block):
     async def close(self) -> None:
         await self.membership.close()
         await self._background.stop()
+        await self._clock.close()
 
     def not_ready(self) -> Iterable[str]:
         # Eventual and causal maps work without the Store, so their nodes must keep getting traffic.
@@ -154,6 +157,7 @@ class MembershipBlock(Block):
     def _on_event(self, event: Event) -> None:
         _log.info("%s %s (%s)", event.member.name, event.kind, event.member.address or "a caller")
         self.directory.refresh()
+        self._clock.invalidate()
         for follower in self.followers:
             follower(event)
         if event.kind is EventKind.LEFT:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from .machine import Member
+from ..members import Member
 from .membership import Membership
 
 __all__ = ["Endpoint", "MemberDirectory"]

@@ -16,7 +16,7 @@ from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Batch, Check, Commit, Put, Store, version_of
 from .. import StoreLease, follow
-from .machine import Event, Member, MemberState, View
+from ..members import Event, Member, MemberState, View
 
 __all__ = ["Membership", "name_taken"]
 

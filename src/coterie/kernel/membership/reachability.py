@@ -7,8 +7,8 @@ import logging
 
 from ...errors import CoterieError
 from .. import Runtime, ask, ask_at
+from ..members import Member, MemberState
 from ..settings.addresses import is_loopback
-from .machine import Member, MemberState
 from .membership import Membership
 
 __all__ = ["Reachability"]

@@ -12,7 +12,7 @@ from ...errors import NotRunning, Unavailable
 from ...kernel import Runtime
 from ...ports.store import Commit, Store
 from .binding import MapBinding
-from .expiry import ClusterClock, Expiry
+from .expiry import Expiry
 from .foreign_indexes import CLAIM_TERMS, ForeignIndexes
 from .index_binding import IndexBinding
 from .index_records import IndexDefinition, IndexRecords
@@ -46,7 +46,6 @@ class Catalog:
             self.observed = ObservedStore(self.store, maps_prefix(app), operations)
         self.indexes: dict[str, IndexBinding] = {}
         """By their paths."""
-        self._clock = ClusterClock(self.upkeep)
         self._expiries = [self.bind(mapping, indexes) for mapping, indexes in maps.items()]
         unique = [path + UNIQUE for path, index in self.indexes.items() if index.definition.unique]
         runtime.indexes = (*self.indexes, *unique)
@@ -57,7 +56,7 @@ class Catalog:
         """Make the handle of a map work in this process, and return what expires its entries."""
         runtime, store, upkeep = self.runtime, self.store, self.upkeep
         records = [IndexRecords(runtime, store, each, of=len(definitions)) for each in definitions]
-        expiry = Expiry(upkeep, store, self._clock, mapping.name, records)
+        expiry = Expiry(upkeep, store, mapping.name, records)
         indexes = [IndexBinding(upkeep, store, self.observed, each, expiry) for each in records]
         self.indexes |= {each.definition.path: each for each in indexes}
         root = entries_prefix(runtime.app.name, mapping.name)

@@ -37,7 +37,7 @@ class Draft:
         """The write that publishes each event, and what to call when it is committed."""
         self.ended = False
         """Whether the function of its transaction has ended."""
-        self._chores: dict[str, tuple[Chore, ...]] = {}
+        self._chores: dict[object, tuple[Chore, ...]] = {}
 
     async def fetch(self, stored: str) -> Entry | None:
         """Return an entry, without adding it to `reads`."""
@@ -60,8 +60,8 @@ class Draft:
         self.deletes.add(stored)
         self._chores.pop(stored, None)
 
-    def defer(self, subject: str, *chores: Chore) -> None:
-        """Let `prepare` do chores for a key or a prefix: in place of its earlier ones, and last of all."""
+    def defer(self, subject: object, *chores: Chore) -> None:
+        """Let `prepare` do chores for a subject: in place of its earlier ones, and last of all."""
         self._chores.pop(subject, None)
         self._chores[subject] = chores
 

@@ -17,11 +17,10 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from statistics import median_high, median_low
 
-from ...errors import Conflict, CoterieError, Outcome, Unavailable
-from ...kernel import Attempts, ask
-from ...kernel.membership import Member, MembershipBlock
+from ...errors import Conflict, Outcome, Unavailable
+from ...kernel import Attempts
+from ...kernel.clock import ClusterClock
 from ...ports.store import Entry, Put, Store
 from .batches import concurrently, in_batches, read_many
 from .deadlines import deadline_of, with_deadline
@@ -32,13 +31,8 @@ from .layout import derived_prefix, entries_prefix
 from .terms import pointer, target
 from .upkeep import Upkeep
 
-__all__ = ["ClusterClock", "Expiry"]
+__all__ = ["Expiry"]
 
-_VOTERS = 5
-_MAX_STEP_S = 1.0
-_ASK_S = 0.5
-_RESYNC_S = 60.0
-_RETRY_S = 5.0
 _POLL_S = 1.0
 _IDLE_POLLS = 60
 _PAGE = 1000
@@ -48,73 +42,15 @@ _PHASES = 8
 """The windows of different keys are staggered, so that they do not all open at once."""
 
 
-class ClusterClock:
-    """The median of the wall clocks of up to five nodes, so that one wrong clock cannot empty a map.
-
-    An even number of clocks has two medians. Deadlines count from the later one and are compared with the
-    earlier one, so entries expire late rather than early.
-    """
-
-    def __init__(self, upkeep: Upkeep) -> None:
-        self.agreed: bool = False
-        """Whether a majority has ever answered. Until then, the local clock counts as well."""
-        self._upkeep = upkeep
-        self._membership = upkeep.runtime.block(MembershipBlock)
-        self._clock = upkeep.runtime.ports.clock
-        self._offsets = (0.0, 0.0)
-        self._votes = 0
-        """The most nodes that have agreed on the time, counted up to three."""
-        self._valid_until = -math.inf
-        self._membership.followers.append(self._on_member)
-
-    def _on_member(self, _event: object) -> None:
-        self._valid_until = -math.inf
-
-    async def now(self) -> tuple[float, float]:
-        """Return the earlier and the later median, in seconds since 1970."""
-        if self._clock.boottime() >= self._valid_until:
-            await self._upkeep.shared(self, self._synchronize)
-        elapsed = self._clock.boottime()
-        return elapsed + self._offsets[0], elapsed + self._offsets[1]
-
-    async def _synchronize(self) -> None:
-        nodes = (member for member in self._membership.members if member.address)
-        voters = sorted(nodes, key=lambda member: member.name)[:_VOTERS]
-        offsets = [each for each in await asyncio.gather(*map(self._offset, voters)) if each is not None]
-        majority = 2 * len(offsets) > len(voters) or not voters
-        votes = min(3, len(offsets)) if majority else 0
-        if not majority or not voters:
-            offsets.append(self._clock.time() - self._clock.boottime())
-        medians = median_low(offsets), median_high(offsets)
-        # After an outage, the node with the wrong clock may be the first to come back.
-        outvoted = votes < self._votes and math.dist(medians, self._offsets) > _MAX_STEP_S
-        if (majority and not outvoted) or not self.agreed:
-            self._offsets, self.agreed, self._votes = medians, majority, max(votes, self._votes)
-        self._valid_until = self._clock.boottime() + (_RESYNC_S if majority else _RETRY_S)
-
-    async def _offset(self, member: Member) -> float | None:
-        runtime, began = self._upkeep.runtime, self._clock.boottime()
-        if member.id == runtime.id:
-            return self._clock.time() - began
-        with suppress(CoterieError):
-            time = await ask(runtime.channels[member.address], "time", float, timeout_s=_ASK_S)
-            ended = self._clock.boottime()
-            if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
-                return time - (began + ended) / 2
-        return None
-
-
 class Expiry:
     """Deletes the expired entries of one map."""
 
-    def __init__(
-        self, upkeep: Upkeep, store: Store, clock: ClusterClock, name: str, indexes: Sequence[IndexRecords]
-    ) -> None:
+    def __init__(self, upkeep: Upkeep, store: Store, name: str, indexes: Sequence[IndexRecords]) -> None:
         self.in_use: bool = False
         """Whether this process has come across a time to live in the map."""
         self._upkeep = upkeep
         self._store = store
-        self._clock = clock
+        self._clock = upkeep.runtime.bindings[ClusterClock]
         self._name = name
         self._indexes = indexes
         self._entries = entries_prefix(upkeep.runtime.app.name, name)
@@ -124,7 +60,7 @@ class Expiry:
     async def add_timer(self, stored: str, ttl_s: float, draft: Draft) -> None:
         """Let an entry that `draft` puts expire in `ttl_s` seconds."""
         self.start_sweeping()
-        deadline = max(1, math.ceil(((await self._clock.now())[1] + ttl_s) * 1000))
+        deadline = max(1, math.ceil(await self._clock.after(ttl_s) * 1000))
         width = 1 << int(ttl_s * 250).bit_length()  # Between a quarter and half of the time to live.
         phase = zlib.crc32(stored.encode(errors="replace")) % _PHASES * width // _PHASES
         start = max(0, deadline - (deadline + phase) % width)
@@ -132,7 +68,7 @@ class Expiry:
         draft.puts |= {stored: with_deadline(draft.puts[stored], deadline), timer.key: timer.value}
 
     async def _now_ms(self) -> float:
-        return (await self._clock.now())[0] * 1000
+        return await self._clock.now() * 1000
 
     def _timer(self, stored: str, start_ms: int, width_ms: int) -> Put:
         return pointer(f"{self._timers}{start_ms:015}+{width_ms}", stored.removeprefix(self._entries))

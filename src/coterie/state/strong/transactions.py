@@ -41,7 +41,7 @@ from ...ports.participant import Branch, SqlConnection
 from ...ports.store import Entry, Page, Put, Range, Store, version_of
 from .binding import MapBinding, binding_of
 from .counters import StrongCounter
-from .draft import Draft
+from .draft import Chore, Draft
 from .fencing import Fencing, unapplied
 from .maps import StrongMap
 from .two_phase import Coordinator, Database
@@ -76,9 +76,15 @@ class Publishable(Protocol[E_contra]):
     """Where a transaction can publish events: a topic."""
 
     def staged(
-        self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
+        self, event: E_contra, key: str | bytes | None, headers: GivenHeaders
     ) -> tuple[Put, Callable[[], None]]:
         """Return the write that publishes an event, and what to call when it is committed."""
+        ...
+
+    def delayed(
+        self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
+    ) -> Chore:
+        """Return what adds an event with a delay to a draft."""
         ...
 
 
@@ -181,7 +187,10 @@ class Transaction:
         `key` and `headers` are as for `Topic.publish`.
         """
         self.draft.check_open()
-        self.draft.events.append(topic.staged(event, after_s, key, headers))
+        if after_s == 0:
+            self.draft.events.append(topic.staged(event, key, headers))
+        else:
+            self.draft.defer(object(), topic.delayed(event, after_s, key, headers))
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""

@@ -24,6 +24,9 @@ class Agenda:
         self._expected: dict[str, float] = {}
         self._wake_at = math.inf
 
+    def __len__(self) -> int:
+        return len(self._expected)
+
     def expect(self, key: str, due: float) -> None:
         """Look at the entry `key` no later than `due`."""
         if due >= self._expected.get(key, self.horizon):

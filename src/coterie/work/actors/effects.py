@@ -51,6 +51,9 @@ class Effects:
         self._actor = actor
         self._spec = actor.resources.spec
         self._id = id_
+        self._boottime = actor.resources.runtime.ports.clock.boottime
+        self._new: dict[str, Reminder] = {}
+        """The reminders that the turn has set, with their times by `boottime`."""
 
     @classmethod
     def of_reminder(cls, actor: StoredActor, entry: Entry) -> Effects:
@@ -80,12 +83,17 @@ class Effects:
             actor.resources.decoder(target)(body)
         except UNREADABLE as error:
             raise method.spec.bad_argument(target, str(error)) from error
-        key, due = self._key(method, name), actor.resources.clock.time() + after_s
+        key, due = self._key(method, name), self._boottime() + after_s
         id_ = derived_id(self._id, key)
-        self.set_reminder(
-            key,
-            Reminder(id_, actor.path, target, actor.seal(body), due, every_s, seen=save_session()),
-        )
+        reminder = Reminder(id_, actor.path, target, actor.seal(body), due, every_s, seen=save_session())
+        self.writes[key], self._new[key] = encode(reminder), reminder
+
+    async def set_times(self) -> None:
+        """Give the new reminders their times by the cluster's clock, which `remind` cannot wait for."""
+        for key, reminder in self._new.items():
+            if self.writes[key] is not None:
+                due = await self._actor.resources.clock.after(0) + reminder.due - self._boottime()
+                self.set_reminder(key, replace(reminder, due=due))
 
     def set_reminder(self, key: str, reminder: Reminder) -> None:
         self.writes[key], self.due[key] = encode(reminder), reminder.due
@@ -104,7 +112,7 @@ class Effects:
         self.timers[self._method(method_name).name] = None
 
     def emit(self, topic: Publishable[Any], event: object) -> None:
-        put, committed = topic.staged(event, 0.0, None, ())
+        put, committed = topic.staged(event, None, ())
         self.writes[put.key] = put.value
         self.on_commit.append(committed)
 

@@ -43,7 +43,7 @@ class Intent:
         async with self._recording:
             if not self.sent:
                 actor, body = self._actor, self._actor.seal(encode(self._message))
-                now, target = actor.resources.clock.time(), self._message.target
+                now, target = await actor.resources.clock.now(), self._message.target
                 await self._write(Reminder(id_, actor.path, target, body, now, seen=save_session()))
             self._check_recorded()
 

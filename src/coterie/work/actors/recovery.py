@@ -62,7 +62,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None) -> Unfinished
     if entry is not None:
         resources, found = actor.resources, read_reminder(entry.value)
         message = read_message(actor.unseal(found.body))
-        if found.failures < resources.spec.recovery_attempts and _has_journal(resources, found):
+        if found.failures < resources.spec.recovery_attempts and await _has_journal(resources, found):
             method, arguments = await resources.read_call(actor.path, message.target, message.body)
             turn = Turn(actor, method, arguments, found.id, first=False, replies=not message.reminder)
             return Unfinished(turn, message, entry)
@@ -71,9 +71,9 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None) -> Unfinished
     return None
 
 
-def _has_journal(resources: Resources, record: Reminder) -> bool:
+async def _has_journal(resources: Resources, record: Reminder) -> bool:
     """Once its journal has expired, a message would repeat its effects."""
-    return resources.clock.time() < record.due + resources.journal_s
+    return await resources.clock.now() < record.due + resources.journal_s
 
 
 async def _reminder_of(actor: StoredActor, message: Message, id_: str) -> Entry | None:

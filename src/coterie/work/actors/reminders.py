@@ -57,7 +57,8 @@ class Reminders:
         await self._scan()
         while True:
             self._agenda.changed.clear()
-            now = self._resources.clock.time()
+            clock = self._resources.clock
+            now = await clock.now() if self._agenda else clock.time()
             for key in self._agenda.take_due(now, limit=_MAX_RUNNING - len(self._running), but=self._running):
                 self._running.add(key)
                 self._resources.spawn(self._attempt(key))
@@ -104,7 +105,7 @@ class Reminders:
 
     async def _run_if_due(self, entry: Entry, reminder: Reminder) -> None:
         resources = self._resources
-        if reminder.next_attempt > resources.clock.time():
+        if reminder.next_attempt > await resources.clock.now():
             self._agenda.expect(entry.key, reminder.next_attempt)
             return
         try:

@@ -12,8 +12,9 @@ from typing import Any
 from ...calls.services import ErrorRegistry
 from ...errors import NotFound
 from ...kernel import Retention, Runtime
+from ...kernel.clock import ClusterClock
 from ...kernel.telemetry import Counter
-from ...ports import Clock, Store, StoreGuarantees
+from ...ports import Store, StoreGuarantees
 from ...ports.codec import UNREADABLE
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
@@ -42,7 +43,7 @@ class Resources:
         self.runtime: Runtime = runtime
         self.store: Store = store
         self.limits: StoreGuarantees = self.store.guarantees
-        self.clock: Clock = runtime.ports.clock
+        self.clock: ClusterClock = runtime.bindings[ClusterClock]
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.errors: ErrorRegistry = errors
         self.new_id: Callable[[], str] = new_id

@@ -31,7 +31,8 @@ class _Batch(msgspec.Struct):
     """The turns of one commit."""
 
     state: bytes = b""
-    writes: dict[str, bytes | None] = {}
+    writes: list[dict[str, bytes | None]] = []
+    """Those of each turn."""
     turns: list[tuple[Turn, bytes | None]] = []
     """Each with the record of its reply."""
     waiters: list[asyncio.Future[int]] = []
@@ -84,7 +85,7 @@ class Saver:
         ):
             batches.append(last := _Batch())
         last.state = state
-        last.writes.update(writes)
+        last.writes.append(writes)
         last.turns.append((turn, reply))
         last.keys += keys
         last.size += size
@@ -126,18 +127,19 @@ class Saver:
     async def _commit(self, batch: _Batch) -> None:
         batch.sent = True
         actor, resources = self._actor, self._actor.resources
-        puts = [Put(key, value) for key, value in batch.writes.items() if value is not None]
-        deletes = [key for key, value in batch.writes.items() if value is None]
-        checks, effects = [Check(actor.key, actor.version)], []
+        effects = [turn.effects for turn, _ in batch.turns if turn.effects is not None]
+        for each in effects:
+            await each.set_times()
+        writes = {key: value for each in batch.writes for key, value in each.items()}
+        puts = [Put(key, value) for key, value in writes.items() if value is not None]
+        deletes = [key for key, value in writes.items() if value is None]
+        checks = [Check(actor.key, actor.version), *(each.check for each in effects if each.check)]
         for turn, reply in batch.turns:
             if reply is not None:
                 key = resources.spec.keys.replies + turn.id
                 retention = resources.long_retention if turn.digest else resources.short_retention
                 puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))
-            if turn.effects is not None:
-                effects.append(turn.effects)
-                checks += filter(None, [turn.effects.check])
         commit = Commit(tuple(puts), tuple(deletes), tuple(checks))
         try:
             with resources.runtime.operations.begin("commit", resources.spec.name, commit) as operation:
@@ -146,8 +148,8 @@ class Saver:
             for each in effects:
                 for key, due in each.due.items():
                     actor.partition.agenda.expect(key, due)
-        if actor.key in batch.writes:
-            actor.note_saved(ABSENT if batch.writes[actor.key] is None else revision, batch.state)
+        if actor.key in writes:
+            actor.note_saved(ABSENT if writes[actor.key] is None else revision, batch.state)
         for turn, _ in batch.turns:
             turn.wrote = revision if turn.changed else 0
         for each in effects:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...kernel import Block, Declarations, NodeConfig, Requirement, Runtime
+from ...kernel.clock import ClusterClock
 from ...ports.background import Background
 from ...ports.store import Entry
 from ...state.coordination.coordination import JOURNAL_S, NEEDS, Coordination
@@ -32,9 +33,9 @@ class ScheduleBlock(Block):
         return JOURNAL_S if entry.key.startswith(f"{app}/journal/") else 0.0
 
     async def run(self) -> None:
-        coordination = self.runtime.bindings[Coordination]
+        here, clock = self.runtime.bindings[Coordination], self.runtime.bindings[ClusterClock]
         for job in self.runtime.app.declared(Job).values():
-            self._runners.run(f"the schedule of {job.name!r}", JobRunner(job, coordination).run)
+            self._runners.run(f"the schedule of {job.name!r}", JobRunner(job, here, clock).run)
 
     async def retire(self) -> None:
         await self._runners.stop()

@@ -16,13 +16,14 @@ import msgspec
 
 from ...errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
 from ...kernel import Attempts, Execution, Journal, Startable, follow
+from ...kernel.clock import ClusterClock
 from ...kernel.names import quoted
 from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import Span, entered
 from ...ports.annotations import signature_of
 from ...ports.background import Background, cancel_and_wait, wait_at_most
-from ...ports.context import CURRENT
+from ...ports.context import CURRENT, current
 from ...ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
@@ -144,7 +145,7 @@ class Job:
         here = bound()
         key = f"{self.prefix(here)}record"
         async for _ in Attempts(here.entropy):
-            entry, now = await here.store.get(key), here.clock.time()
+            entry, now = await here.store.get(key), await current().bindings[ClusterClock].after(0)
             record = change(ScheduleRecord(tick=now) if entry is None else read_record(entry.value), now)
             try:
                 await here.store.commit(
@@ -190,9 +191,12 @@ class Job:
 class JobRunner:
     """Competes with the other nodes for each tick of one job, and runs the job for those that it wins."""
 
-    def __init__(self, job: Job, here: Coordination, *, longest_sleep_s: float = _MAX_SLEEP_S) -> None:
+    def __init__(
+        self, job: Job, here: Coordination, clock: ClusterClock, *, longest_sleep_s: float = _MAX_SLEEP_S
+    ) -> None:
         self._job = job
         self._here = here
+        self._clock = clock
         self._prefix = job.prefix(here)
         self._longest_sleep_s = longest_sleep_s
         self._view = ScheduleView()
@@ -239,7 +243,7 @@ class JobRunner:
     async def _step(self) -> None:
         """Wait for the next tick, or decide one that is due."""
         here, view = self._here, self._view
-        now = here.clock.time()
+        now = await self._clock.after(0)  # The later median: a clock that is behind must not repeat ticks.
         action = self._decide(now)
         if isinstance(action, Wait):
             wait_s = min(max(action.until - now, 0.001), self._longest_sleep_s)
@@ -249,10 +253,10 @@ class JobRunner:
             await wait_at_most(self._changed, _STAGGER_S * here.entropy.random())
             if self._changed.is_set():
                 return
-            action = self._decide(here.clock.time())
+            action = self._decide(now := await self._clock.after(0))
             if isinstance(action, Wait):
                 return
-        record = msgspec.structs.replace(action.record, at=here.clock.time(), node=here.node)
+        record = msgspec.structs.replace(action.record, at=now, node=here.node)
         check = Check(self._prefix + "record", view.version)
         put = Put(self._prefix + "record", _encode(record))
         if action.run is None:
@@ -368,7 +372,7 @@ class JobRunner:
             entry = await here.store.get(key)
             record = None if entry is None else read_record(entry.value)
             ended = (
-                None if record is None else finished(record, run, here.clock.time(), failure or None, tries)
+                None if record is None else finished(record, run, self._clock.time(), failure or None, tries)
             )
             if entry is not None and ended is not None:
                 put, check = Put(key, _encode(ended)), Check(key, entry.version)

@@ -219,12 +219,14 @@ class Runner(Runs):
         while True:
             self._due.clear()
             now = self.clock.time()
-            wake_at = now + POLL_S
+            wake_at = math.inf
             after, more = "", True
             while more and self.workload.has_room:
                 page = await self.store.scan(
                     self.keys.due, after=after, limit=_PAGE if after else _FIRST_PAGE
                 )
+                if page.entries and not page.entries[-1].key.startswith(f"{self.keys.due}-"):
+                    now = await self.clock.now()  # Only a run that waits for a time needs the nodes' clocks.
                 ready, latest = [], -math.inf
                 for distance, share in enumerate(self._shares([entry.key for entry in page.entries])):
                     for index in share:
@@ -239,7 +241,7 @@ class Runner(Runs):
                 after = page.entries[-1].key if page.entries else ""
             for queue in self.queues.values():
                 wake_at = min(wake_at, await self._take_queued(queue))
-            await wait_at_most(self._due, max(0.0, wake_at - self.clock.time()))
+            await wait_at_most(self._due, min(POLL_S, max(0.0, wake_at - self.clock.time())))
 
     async def _share_places(self) -> NoReturn:
         """Let any node take the runs that have places now, so that all nodes take part."""

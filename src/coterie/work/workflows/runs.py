@@ -25,9 +25,10 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step, ask
+from ...kernel.clock import ClusterClock
 from ...kernel.commits import joined
 from ...kernel.membership import Member, MembershipBlock, MemberState
-from ...ports import Clock, Entropy, Store
+from ...ports import Entropy, Store
 from ...ports.background import backoff_s, wait_at_most
 from ...ports.codec import EncryptionKeys
 from ...ports.context import CURRENT, Principal, current, save_session
@@ -74,7 +75,7 @@ class Runs:
     def __init__(self, runtime: Runtime, workflows: Mapping[str, WorkflowDefinition[..., Any]]) -> None:
         ports = runtime.ports
         self.store: Store = ports.store
-        self.clock: Clock = ports.clock
+        self.clock: ClusterClock = runtime.bindings[ClusterClock]
         self.entropy: Entropy = ports.entropy
         self.keys: Keys = Keys(runtime.app.name)
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
@@ -111,10 +112,12 @@ class Runs:
         """Start a run unless there is one with this id, and return its id."""
         if options.debounce_s:
             return await self._start_last(workflow, id_, arguments, digest, options)
-        path, now = path_of(workflow.name, id_), self.clock.time()
+        path = path_of(workflow.name, id_)
         if len(arguments) > INLINE_BYTES and await self._is_there(path, digest):
             return id_  # Do not write its large values again.
-        head = await self._new(workflow, id_, arguments, digest, options, due=max(options.due(now), now))
+        now = self.clock.time() if options.at is None else await self.clock.now()
+        due = options.due(await self.clock.after(0) if options.after_s else now)
+        head = await self._new(workflow, id_, arguments, digest, options, due=max(due, now))
         try:
             await self._create(head)
         except Conflict:
@@ -166,7 +169,7 @@ class Runs:
         """Debounce: postpone the latest run for `name` and replace its arguments, or start a new one."""
         latest = self.keys.latest(path_of(workflow.name, name))
         async for _ in Attempts(self.entropy):
-            entry, now = await self.store.get(latest), self.clock.time()
+            entry, now = await self.store.get(latest), await self.clock.after(0)
             before, version = None, ABSENT
             if entry is not None:
                 with suppress(NotFound):

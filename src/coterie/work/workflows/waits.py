@@ -51,16 +51,16 @@ class Waits:
         """Record when a sleep ends, unless `record` already says so, and wait until then."""
         run = self._run
         if record is None:
-            now, key = self._clock.time(), run.key_of(call)
-            record = StepRecord(call.name, encode(now + call.seconds), encode(Detail(now)))
+            due, key = await self._clock.after(call.seconds), run.key_of(call)
+            record = StepRecord(call.name, encode(due), encode(Detail(due - call.seconds)))
             if call.seconds > _SHORT_S and not self._player.gathers:  # One commit both records and suspends.
-                put, due = await run.put(key, record), now + call.seconds
+                put = await run.put(key, record)
                 await run.move(put, status=Status.DUE, due=due, owner="", takeovers=0, idle=True)
                 raise Left
             await run.write(key, record)
         until = _time_in(record)
-        if run.head.cause is None and self._clock.time() < until:
-            while self._clock.time() < until:
+        if run.head.cause is None and await self._clock.now() < until:
+            while await self._clock.now() < until:
                 await self._idle(call.position, _Wait(until))
             await run.check_owned()
         return record
@@ -68,17 +68,18 @@ class Waits:
     async def signal(self, call: WaitCall) -> StepRecord:
         """Take the oldest signal of a kind from the mailbox, or wait until one arrives or time runs out."""
         run, key = self._run, self._run.key_of(call)
-        until = self._clock.time() + (FOREVER_S if call.timeout_s is None else call.timeout_s)
+        until = self._clock.time() + FOREVER_S
         if (recorded := (await run.read()).get(key + UNTIL)) is not None:
             until = _time_in(recorded[0])
         elif call.timeout_s is not None:
+            until = await self._clock.after(call.timeout_s)
             await run.write(
                 key + UNTIL, StepRecord("until", encode(until), encode(Detail(self._clock.time())))
             )
         while True:
             mail, unchanged = await self._mailbox()
             first = next((signal for signal in mail if signal[0] == call.signal.name), None)
-            if first is None and self._clock.time() < until:
+            if first is None and (call.timeout_s is None or await self._clock.now() < until):
                 await self._idle(call.position, _Wait(until, call.signal.name))
                 continue
             value, taking = b"", Commit()
@@ -103,7 +104,7 @@ class Waits:
             while not (await asyncio.wait([task], timeout=POLL_S))[0]:
                 self._open.pop(call.position, None)
                 if self._workload.is_crowded:
-                    now = self._clock.time()
+                    now = await self._clock.now()
                     away_s = min(max(2 * _SHORT_S, (now - self._run.head.began) / 10), _MAX_EVICTION_S)
                     self._open[call.position] = _Wait(now + away_s)
                 self._leave_if_idle()
@@ -118,7 +119,7 @@ class Waits:
         if self._workload.leaving:
             raise Left
         try:
-            await self._clock.sleep(seconds)
+            await asyncio.sleep(seconds)
         except asyncio.CancelledError:
             if is_cancelled():
                 raise

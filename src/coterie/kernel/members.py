@@ -1,4 +1,4 @@
-"""The decisions of membership, without I/O: what a node makes of the records of the members."""
+"""The members of the cluster, and what a node makes of their records. No I/O."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ...ports.store import Batch, Change
+from ..ports.store import Batch, Change
+from .runtime import Runtime
 
-__all__ = ["Event", "EventKind", "Member", "MemberState", "View"]
+__all__ = ["Event", "EventKind", "Member", "MemberState", "View", "members_of"]
 
 
 class MemberState(enum.StrEnum):
@@ -102,6 +103,12 @@ class View(msgspec.Struct):
                 for service in member.services:
                     found.setdefault(service, []).append(member)
         return {service: tuple(members) for service, members in found.items()}
+
+
+def members_of(runtime: Runtime) -> list[Member]:
+    """Return the nodes that hold a lease, in the order of their names."""
+    members = (each for each in runtime.bindings[View].members.values() if each.address)
+    return sorted(members, key=lambda member: (member.name, member.id))
 
 
 _decode = msgspec.msgpack.Decoder(Member).decode
