@@ -50,13 +50,13 @@ def undo_forwards(patch: pytest.MonkeyPatch) -> None:
 @safeguard("workflows: check of the mailbox")
 def miss_racing_signals(patch: pytest.MonkeyPatch) -> None:
     """A run that begins to wait does not notice a signal that comes at that moment."""
-    read = Waits._mailbox
+    read = OwnedRun.mailbox
 
-    async def unchecked(waits: Waits) -> Mailbox:
-        mail, unchanged = await read(waits)
+    async def unchecked(run: OwnedRun) -> Mailbox:
+        mail, unchanged = await read(run)
         return mail, unchanged if mail else Check(f"{unchanged.key} is not there", ABSENT)
 
-    patch.setattr(Waits, "_mailbox", unchecked)
+    patch.setattr(OwnedRun, "mailbox", unchecked)
 
 
 @safeguard("workflows: last look into the mailbox")
@@ -66,9 +66,9 @@ def leave_with_unread_mail(patch: pytest.MonkeyPatch) -> None:
 
     async def suspend_blindly(waits: Waits) -> None:
         async def empty() -> Mailbox:
-            return [], (await Waits._mailbox(waits))[1]
+            return [], (await OwnedRun.mailbox(waits._run))[1]
 
-        patch.setattr(waits, "_mailbox", empty)
+        patch.setattr(waits._run, "mailbox", empty)
         await suspend(waits)
 
     patch.setattr(Waits, "suspend", suspend_blindly)

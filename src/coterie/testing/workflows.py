@@ -219,7 +219,7 @@ class _Trial(Cluster):
             if unsent:
                 signal, value = unsent.pop(0)
                 with suppress(Conflict):  # The run has ended without it.
-                    await self._outside(runner).signal(path, signal.name, signal.encode(value))
+                    await self._outside(runner).signal(path, signal.message(value))
                 continue
             # A run that waits for a child is not due, but the child may be.
             for waiting in due:

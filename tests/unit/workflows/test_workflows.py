@@ -554,10 +554,9 @@ async def test_what_cannot_be_declared_or_used_is_refused() -> None:
     other = App("other")
 
     async def untyped(a) -> None: ...  # type: ignore[no-untyped-def]
-    async def reserved(id: str) -> None: ...  # noqa: A002
     def plain() -> None: ...
 
-    for function, said in ((untyped, "'a'"), (reserved, "'id'"), (plain, "async def")):
+    for function, said in ((untyped, "'a'"), (plain, "async def")):
         with pytest.raises(InvalidConfiguration, match=said):
             other.workflow(function)  # type: ignore[call-overload]
     with pytest.raises(InvalidArgument, match="for the body of a workflow"):

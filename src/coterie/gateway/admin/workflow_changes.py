@@ -136,10 +136,10 @@ def _signalling(app: Declarations, name: str, value: str) -> Change:
         near = most_similar(name, signals)
         there = f"did you mean {near}?" if near else f"there are: {', '.join(signals) or 'none'}"
         raise NotFound(f"the app {app.name!r} declares no signal {name!r}", hint=there)
-    encoded = declared.encode(declared.codec.decode_json(value))
+    message = declared.message(declared.codec.decode_json(value))
 
     async def act(runs: Runs, path: str) -> str:
-        await runs.signal(path, name, encoded)
+        await runs.signal(path, message)
         return path
 
     return Change(

@@ -230,7 +230,7 @@ def _note(runs: Runs, head: Head) -> str:
         told = redact(f"{head.cause.code}: {head.cause.message}")
         return told if head.has_ended else f"is being undone: {told}"
     if head.has_ended:
-        return ""
+        return head.left_unread
     if head.status is Status.RUNNING:
         is_gone = all(node.id != head.owner for node in runs.nodes)
         return f"its node {head.node} is gone: another will take over" if is_gone else ""

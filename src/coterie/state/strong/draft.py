@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeAlias
 
-from ...errors import InvalidArgument
-from ...kernel import Step
+from ...errors import InvalidArgument, LeaseLost
+from ...kernel import Retention, Step
 from ...ports.store import Check, Commit, Entry, Put, Range, Store, version_of
 from .batches import read_many
 from .fencing import Fencing, all_of, commit_fenced, unapplied
@@ -33,6 +33,10 @@ class Draft:
         self.fences: list[Fencing] = []
         self.puts: dict[str, bytes] = {}
         self.deletes: set[str] = set()
+        self.leases: dict[str, tuple[int, Retention]] = {}
+        """For the puts that expire: their lease, and where it came from."""
+        self.callbacks: list[Callable[[], None]] = []
+        """What to call when it is committed."""
         self.events: list[tuple[Put, Callable[[], None]]] = []
         """The write that publishes each event, and what to call when it is committed."""
         self.ended = False
@@ -47,6 +51,18 @@ class Draft:
         """Add keys to `reads`, so that the commit checks them."""
         unread = [key for key in keys if key not in self.reads]
         self.reads.update(zip(unread, await read_many(self.store, unread, self.fetch), strict=True))
+
+    async def read(self, stored: str) -> bytes | None:
+        """Return the value that a key has after the writes so far. The commit checks what was read."""
+        if stored in self.puts or stored in self.deletes:
+            return self.puts.get(stored)
+        await self.read_all([stored])
+        return None if (entry := self.reads[stored]) is None else entry.value
+
+    async def retain(self, stored: str, value: bytes, retention: Retention) -> None:
+        """Write a key that expires."""
+        self.leases[stored] = await retention.lease(), retention
+        self.put(stored, value)
 
     def put(self, stored: str, value: bytes) -> None:
         """Write a key, in place of an earlier write and its chores."""
@@ -93,7 +109,8 @@ class Draft:
 
     def as_commit(self, decision: Decision | None = None) -> Commit:
         """Return its writes and checks, with the `decision` about other databases if there is one."""
-        puts, checks = list(map(Put, self.puts, self.puts.values())), self.checks()
+        leases, checks = self.leases, self.checks()
+        puts = [Put(key, value, leases[key][0] if key in leases else 0) for key, value in self.puts.items()]
         if decision is not None:
             puts.append(decision.put)
             checks += (decision.check,)
@@ -108,12 +125,19 @@ class Draft:
             fences = [*fences, step.owner]
         fence = all_of(fences)
         if commit.puts or commit.deletes:
-            return await commit_fenced(self.store, commit, fence)
+            try:
+                return await commit_fenced(self.store, commit, fence)
+            except LeaseLost:
+                for _, retention in self.leases.values():
+                    retention.forget()
+                raise
         if fences or len(self.reads) > 1:
             return await unapplied(commit_fenced(self.store, commit, fence))
         return 0  # A single linearizable read needs no check: it was true when it was made.
 
     def notify(self) -> None:
-        """Tell the topics that the events are committed."""
+        """Tell the topics, and whoever else has asked, that it is committed."""
+        for callback in self.callbacks:
+            callback()
         for _, committed in self.events:
             committed()

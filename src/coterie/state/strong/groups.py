@@ -136,6 +136,8 @@ class TransactionGroup:
             puts.pop(key, None)
             deletes.add(key)
             entries[key] = None
+        all_.leases |= draft.leases
+        all_.callbacks += draft.callbacks
         for event in draft.events:
             all_.events.append(event)
             self._bytes += len(event[0].value)

@@ -33,7 +33,8 @@ class ObservedStore:
 
     def get(self, key: str) -> Coroutine[Any, Any, Entry | None]:
         span = CURRENT.get().span
-        return self._get(key) if self._observed or (span and span.live) else self._inner.get(key)
+        followed = (self._observed or (span and span.live)) and key.startswith(self._prefix)
+        return self._get(key) if followed else self._inner.get(key)
 
     def commit(self, commit: Commit) -> Coroutine[Any, Any, int]:
         span = CURRENT.get().span

@@ -55,6 +55,8 @@ V = TypeVar("V")
 D = TypeVar("D")
 E = TypeVar("E")
 E_contra = TypeVar("E_contra", contravariant=True)
+H = TypeVar("H")
+H_co = TypeVar("H_co", covariant=True)
 
 
 _MAX_SCANNED = 10_000
@@ -85,6 +87,30 @@ class Publishable(Protocol[E_contra]):
         self, event: E_contra, after_s: float, key: str | bytes | None, headers: GivenHeaders
     ) -> Chore:
         """Return what adds an event with a delay to a draft."""
+        ...
+
+
+class Startable(Protocol[P, H_co]):
+    """What a transaction can start: a workflow, with or without options."""
+
+    def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
+        """Let the commit of `draft` start a run, and return its handle."""
+        ...
+
+
+class Sendable(Protocol[E_contra, H_co]):
+    """What a transaction can send: a signal."""
+
+    def message(self, value: E_contra, id_: str, /) -> H_co:
+        """Return what the run is given."""
+        ...
+
+
+class Recipient(Protocol[E_contra]):
+    """Where a transaction can send a signal: the handle of a run."""
+
+    def staged(self, draft: Draft, message: E_contra, /) -> None:
+        """Let the commit of `draft` deliver a message."""
         ...
 
 
@@ -191,6 +217,23 @@ class Transaction:
             self.draft.events.append(topic.staged(event, key, headers))
         else:
             self.draft.defer(object(), topic.delayed(event, after_s, key, headers))
+
+    def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
+        """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
+
+        `workflow` may have options: `txn.start(ship.options(id=order.id), order)`. The transaction raises
+        what `Workflow.start` would. The arguments may have 32,000 bytes, and the run cannot be debounced.
+        """
+        self.draft.check_open()
+        return workflow.staged(self.draft, *args, **kwargs)
+
+    def signal(self, run: Recipient[H], signal: Sendable[E, H], value: E, *, id: str = "") -> None:  # noqa: A002
+        """Send a run a signal if the transaction commits, and only then.
+
+        The transaction raises what `Handle.signal` would, so it does not commit if the run has ended.
+        """
+        self.draft.check_open()
+        run.staged(self.draft, signal.message(value, id))
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; otherwise `Fenced`."""

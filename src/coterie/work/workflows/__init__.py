@@ -12,7 +12,7 @@ from .runner import Runner
 from .runs import Runs
 from .signals import Signal
 from .steps import gather, now, patched, sleep, step, step_key, wait_for
-from .workflow import Handle, Workflow
+from .workflow import Handle, Starter, Workflow
 
 __all__ = [
     "Handle",
@@ -22,6 +22,7 @@ __all__ = [
     "Runner",
     "Runs",
     "Signal",
+    "Starter",
     "Status",
     "Workflow",
     "WorkflowBlock",

@@ -33,6 +33,7 @@ class WorkflowBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
+        self._runs: Runs | None = None
         self._runner: Runner | None = None
         self._background = Background(runtime.ports.entropy.random)
         self._sampling: asyncio.Task[None] | None = None
@@ -53,7 +54,7 @@ class WorkflowBlock(Block):
         if self.runtime.node:
             self._runner = Runner(self.runtime, workflows)
             self.runtime.workflows = tuple(sorted(workflows))
-        self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
+        self._runs = self.runtime.bindings[Runs] = self._runner or Runs(self.runtime, workflows)
 
     async def prepare(self) -> None:
         if self._runner is not None:
@@ -75,8 +76,8 @@ class WorkflowBlock(Block):
         await self.close()  # Other nodes take over the runs as soon as this one has left the cluster.
 
     async def close(self) -> None:
-        if self._runner is not None:
-            await self._runner.close()
+        if self._runs is not None:
+            await self._runs.close()
         await self._background.stop()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:

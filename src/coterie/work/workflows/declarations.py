@@ -93,9 +93,13 @@ class WorkflowDeclarations(Declarations):
 
         return declare if function is None else declare(function)
 
-    def signal(self, name: str, tp: type[R]) -> Signal[R]:
-        """Declare a signal: a message of type `tp` that other code can send to a run."""
-        return self.declare("signal", Signal(name, tp))
+    def signal(self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None) -> Signal[R]:
+        """Declare a signal: a message of type `tp` that other code can send to a run.
+
+        `validate` sees each value before anything is stored. To refuse one, it raises an error, which the
+        sender gets, or returns False.
+        """
+        return self.declare("signal", Signal(name, tp, validate))
 
     def query(self, name: str, tp: type[R]) -> Query[R]:
         """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""

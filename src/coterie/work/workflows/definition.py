@@ -14,7 +14,6 @@ from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
 from ...ports.ranges import Range
 from .body import Stuck
-from .options import OPTIONS
 from .queues import Queue
 from .steps import Coro
 
@@ -120,11 +119,10 @@ class WorkflowDefinition(Generic[P, R]):
         hints, fields = get_type_hints(self._function, include_extras=True), []
         for name, parameter in self._signature.parameters.items():
             plain = parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}
-            if not plain or name in OPTIONS or name not in hints:
+            if not plain or name not in hints:
                 raise InvalidConfiguration(
                     f"the parameter {name!r} of the workflow {self.name} needs a type, "
-                    "and cannot be *args or **kwargs",
-                    hint=f"it cannot be called {', '.join(sorted(OPTIONS))} either",
+                    "and cannot be *args or **kwargs"
                 )
             default = () if parameter.default is parameter.empty else (parameter.default,)
             fields.append((name, hints[name], *default))

@@ -11,6 +11,7 @@ import msgspec
 from ...calls.resilience.stepping import within
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
 from ...kernel import Attempts, StepRecord, read_all, read_record
+from ...kernel.commits import in_parts
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from ...ports.wire import to_failure
 from .keys import path_in_index
@@ -233,7 +234,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         puts.append(Put(f"{prefix}{position}", encode(copy)))
     unchanged = (Check(runs.keys.head(to), version),)
     for first in range(0, len(puts), _MAX_COPIED):
-        await runs.store.commit(Commit(tuple(puts[first : first + _MAX_COPIED]), (), unchanged))
+        for part in in_parts(runs.store, Commit(tuple(puts[first : first + _MAX_COPIED]), (), unchanged)):
+            await runs.store.commit(part)
     await runs.resume(to)
     return to
 

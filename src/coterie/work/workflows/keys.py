@@ -15,6 +15,8 @@ queue, `place/<queue>/<key>/<run>`.
 
 from __future__ import annotations
 
+import hashlib
+
 from ...kernel.names import quoted
 from ...ports.store import ABSENT, Check, Commit, Put
 from .queues import HIGHEST
@@ -65,6 +67,11 @@ class Keys:
         """Return the key of the signals that a run has yet to take."""
         return f"{self.all}signal/{path}/"
 
+    def receipt(self, head: Head, signal: str, id_: str) -> str:
+        """Return the key of the receipt for a signal. An earlier run with the same id had other keys."""
+        which = hashlib.blake2b(f"{head.created}/{signal}/{id_}".encode(), digest_size=16)
+        return f"{self.all}receipt/{head.path}/{which.hexdigest()}"
+
     def queue(self, name: str) -> str:
         """Return what the index entries of the runs in a queue begin with."""
         return f"{self.queues}{name}/"
@@ -109,7 +116,7 @@ class Keys:
             return f"{prefix}{head.due:017.6f}/{path}"
         return f"{self.ended(head.status)}{LATEST - head.ended:017.6f}/{path}"
 
-    def _indexes(self, head: Head) -> list[str]:
+    def indexes(self, head: Head) -> list[str]:
         """Return all keys that a run has beside its head."""
         indexes = [self.index(head), head.place] if head.place else [self.index(head)]
         for name, value in head.attributes.items():
@@ -119,7 +126,7 @@ class Keys:
     def change(self, before: Head | None, version: int, after: Head, *, lease: int = 0) -> Commit:
         """Return the commit that replaces a head, if it still has this version, and all its indexes."""
         key = self.head(after.path)
-        old, new = [] if before is None else self._indexes(before), self._indexes(after)
+        old, new = [] if before is None else self.indexes(before), self.indexes(after)
         kept = () if before is None or before.has_ended else old  # Others get another lease.
         checks = [Check(key, version)]
         if after.place and after.place not in old:

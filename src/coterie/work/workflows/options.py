@@ -20,7 +20,7 @@ _MAX_NAME = 100
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """The options that `Workflow.start` describes. Raises `InvalidArgument` for what makes no sense."""
+    """The options that `Workflow.options` describes. Raises `InvalidArgument` for what makes no sense."""
 
     id: str = ""
     after_s: float = 0.0
@@ -83,7 +83,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__)
-"""Their names. No parameter of a workflow can have one of them."""
+"""Those that `Workflow.start` also takes among the arguments of the workflow."""
 
 
 def _is_time(seconds: object) -> bool:

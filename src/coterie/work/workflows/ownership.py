@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import weakref
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -17,19 +18,19 @@ import msgspec
 
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Overloaded, Unavailable
 from ...kernel import Journal, StepRecord
-from ...kernel.commits import joined
+from ...kernel.commits import erase, joined, size_of
 from ...kernel.sessions.session import Session
 from ...ports.background import backoff_s
-from ...ports.store import Check, Commit, Fence, Put, Store, version_of
+from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store, version_of
 from .body import Stuck
 from .keys import Keys
 from .payloads import MAX_BYTES, Payloads, pieces_of
 from .player import Lost
-from .records import Head, encode, past_records, read_answers
+from .records import SEEN, Head, encode, past_records, read_answers, read_signals
 from .runs import Runs
 from .steps import SleepCall, StepCall, WaitCall
 
-__all__ = ["SILENT", "OwnedRun", "delete", "is_cancelled", "stale_pieces"]
+__all__ = ["SILENT", "OwnedRun", "is_cancelled", "stale_pieces"]
 
 _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
@@ -38,8 +39,6 @@ SILENT = (DeadlineExceeded, Overloaded, Unavailable)
 """The errors that mean "no answer for now"."""
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
-_MAX_DELETED = 60
-"""How many keys one commit deletes."""
 
 
 async def _no_lease() -> int:
@@ -170,38 +169,51 @@ class OwnedRun:
         self.journal = self._open_journal(new=True)
         await self.delete([*old, *await self._stale_pieces(self.head.arguments)])
 
+    async def mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
+        """Return the pending signals, and a check that fails if they change."""
+        key = self.runs.keys.mail(self.path)
+        entry = await self.answer(partial(self.runs.store.get, key))
+        return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
+
     async def end(self, **changes: Any) -> None:
         """Record how the run has ended, and replace its journal with one entry that expires."""
-        runs, head, records = self.runs, self.head, await self.history()
+        runs, records = self.runs, await self.history()
         # A huge history must not keep the run from ending.
         while len(past := encode(records)) > MAX_BYTES // 2:
             del records[len(records) // 2 :]
-        ended = msgspec.structs.replace(head, ended=runs.clock.time(), place="", **changes)
-        stale = [head.place] if head.place else []
-        if runs.signals:
-            stale.append(runs.keys.mail(self.path))
-        stale += sorted(self.journal.keys)
-        while True:
-            try:
-                after, puts = await self.answer(partial(self._retained, ended, past))
-                pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
-                # The index goes last: while it exists, another node would finish the deletion.
-                deletes = (*stale, *pieces, runs.keys.index(head))
-                ending = runs.keys.change(None, self.version, after, lease=puts[0].lease)
-                version = await self.commit(
-                    Commit((*ending.puts, *puts), deletes[:_MAX_DELETED], ending.checks)
-                )
-            except LeaseLost:
-                runs.retention.forget()
-            except InvalidArgument as error:
-                raise Stuck(f"the result of the run cannot be stored: {error}") from error
-            else:
-                if version is None:
-                    raise Lost
-                self._wrote(after, version)
-                if len(deletes) > _MAX_DELETED:
-                    await self.delete(deletes[_MAX_DELETED:])
-                return
+        ended = msgspec.structs.replace(self.head, ended=runs.clock.time(), place="", **changes)
+        unchanged = Check(runs.keys.mail(self.path), ABSENT)  # Most runs end without mail: spare the read.
+        while not await self._end(ended, past, unchanged):
+            await self.check_owned()
+            mail, unchanged = await self.mailbox()
+            unread = Counter(name for name, _ in mail if name != SEEN)
+            ended = msgspec.structs.replace(ended, unread=dict(unread))
+        if ended.unread:
+            _log.warning("the run %s %s", self.path, ended.left_unread)
+
+    async def _end(self, ended: Head, past: bytes, mailbox: Check) -> bool:
+        """Try to end the run. Return False if its mailbox or its owner has changed, or a lease was lost."""
+        runs, (index, *others) = self.runs, self.runs.keys.indexes(self.head)
+        try:
+            after, puts = await self.answer(partial(self._retained, ended, past))
+            pieces = await self._stale_pieces(after.arguments, after.result, puts[0].value)
+            ending = runs.keys.change(None, self.version, after, lease=puts[0].lease)
+            stale = [key for key in others if key not in runs.keys.indexes(after)]
+            stale += [mailbox.key] if mailbox.version != ABSENT else []
+            ending = joined(ending, Commit(tuple(puts), tuple(stale), (mailbox,)))
+            # The index goes last: while it exists, another node would finish the deletion.
+            deletes = (*sorted(self.journal.keys), *pieces, index)
+            room = runs.store.guarantees.max_commit_keys - size_of(ending)
+            version = await self.commit(joined(ending, Commit((), deletes[:room])))
+        except LeaseLost:
+            runs.retention.forget()
+            return False
+        except InvalidArgument as error:
+            raise Stuck(f"the result of the run cannot be stored: {error}") from error
+        if version is not None:
+            self._wrote(after, version)
+            await self.delete(deletes[room:])
+        return version is not None
 
     async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
         """Return the head of an ended run as it is stored, and the other entries that expire with it."""
@@ -221,7 +233,7 @@ class OwnedRun:
     async def delete(self, keys: Sequence[str]) -> None:
         """Delete entries; raise `Lost` if this node is not the owner, since the next owner may need them."""
         try:
-            await self.answer(partial(delete, self.runs.store, keys, self.checks))
+            await self.answer(partial(erase, self.runs.store, keys, self.checks))
         except Conflict:
             raise Lost from None
 
@@ -282,9 +294,3 @@ async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> lis
         found += [entry.key for entry in page.entries]
         after, more = found[-1] if found else "", page.more
     return [key for key in found if not needed or not key.startswith(needed)]
-
-
-async def delete(store: Store, keys: Sequence[str], checks: tuple[Check, ...]) -> None:
-    """Delete entries in order, for as long as `checks` hold."""
-    for first in range(0, len(keys), _MAX_DELETED):
-        await store.commit(Commit((), tuple(keys[first : first + _MAX_DELETED]), checks))

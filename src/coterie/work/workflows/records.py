@@ -29,7 +29,9 @@ __all__ = [
     "Cause",
     "Detail",
     "Head",
+    "Receipt",
     "Status",
+    "checked_id",
     "clipped",
     "encode",
     "number_of",
@@ -39,6 +41,7 @@ __all__ = [
     "read_detail",
     "read_head",
     "read_past",
+    "read_receipt",
     "read_signals",
 ]
 
@@ -120,6 +123,13 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """The causal context of the run after the step."""
 
 
+class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """Says that a run was given the signal with an id."""
+
+    digest: bytes
+    """Of its value."""
+
+
 class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of a run. Times are in seconds since 1970."""
 
@@ -179,6 +189,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     """Why it is parked, or that it was terminated."""
     result: bytes = b""
+    unread: Mapping[str, int] = {}
+    """How many signals of each kind it had not taken when it ended."""
     ended: float = 0.0
 
     def released(self, now: float) -> Head:
@@ -207,9 +219,20 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.status in _ENDED
 
     @property
+    def is_untouched(self) -> bool:
+        """Whether it has neither begun nor been cancelled."""
+        return self.status is Status.DUE and not self.began and self.cause is None
+
+    @property
     def needs_place(self) -> bool:
         """Whether it waits until its queue has a place for it. To be undone, it needs none."""
         return bool(self.queue) and not self.place and self.cause is None
+
+    @property
+    def left_unread(self) -> str:
+        """A sentence about `unread` that continues the name of the run, or nothing."""
+        signals = ", ".join(f"{name!r} ({count})" for name, count in self.unread.items())
+        return signals and f"has ended without taking the signals {signals}"
 
     @property
     def path(self) -> str:
@@ -247,11 +270,16 @@ def path_of(workflow: str, id_: str) -> str:
 
     All versions of a workflow share their ids. Raises `InvalidArgument` if the id cannot be a part of a key.
     """
+    return f"{workflow.partition('@')[0]}/{quoted(checked_id('a run', id_))}"
+
+
+def checked_id(of: str, id_: str) -> str:
+    """Return the id of a run or a signal; raise `InvalidArgument` if it cannot be a part of a key."""
     if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
         raise InvalidArgument(
-            f"the id of a run must be text of 1 to {_MAX_ID} printable bytes, not {id_!r:.60}"
+            f"the id of {of} must be text of 1 to {_MAX_ID} printable bytes, not {id_!r:.60}"
         )
-    return f"{workflow.partition('@')[0]}/{quoted(id_)}"
+    return id_
 
 
 _path_of = functools.lru_cache(maxsize=4096)(path_of)
@@ -266,6 +294,7 @@ read_past: Callable[[bytes], list[tuple[str, StepRecord]]] = record_decoder(
 read_answers: Callable[[bytes], dict[str, bytes]] = record_decoder(
     dict[str, bytes], "the answers of a workflow to queries"
 )
+read_receipt: Callable[[bytes], Receipt] = record_decoder(Receipt, "the receipt for a signal")
 read_signals: Callable[[bytes], list[tuple[str, bytes]]] = record_decoder(
     list[tuple[str, bytes]], "the signals to a workflow"
 )

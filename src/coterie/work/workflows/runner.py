@@ -11,7 +11,7 @@ import itertools
 import logging
 import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
@@ -19,14 +19,15 @@ from typing import Any, NoReturn
 import msgspec
 
 from ...errors import Conflict, CorruptData, CoterieError
-from ...kernel import Runtime, read_all
-from ...kernel.commits import joined
+from ...kernel import Runtime, Step, read_all
+from ...kernel.commits import erase, joined
 from ...kernel.telemetry import Counter, Meter
-from ...ports.background import Background, cancel_and_wait, wait_at_most
+from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.store import Check, Commit
+from ...state.strong.draft import Draft
 from .definition import WorkflowDefinition
 from .keys import path_in_index
-from .ownership import delete, stale_pieces
+from .ownership import stale_pieces
 from .places import Places
 from .queues import Queue
 from .records import Head, Status, read_head
@@ -41,7 +42,9 @@ _log = logging.getLogger("coterie.workflows")
 _PAGE = 500
 """How many runs a node takes at once."""
 _AT_ONCE = 20
-"""How many runs of a queue one commit takes."""
+"""How many runs of a queue one commit takes, if the engine allows it."""
+_KEYS_PER_RUN = 6
+"""To take a run from a queue: its head and its place, a check of each, and its old and its new index."""
 _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
 _MAX_TAKEOVERS = 10
@@ -66,7 +69,6 @@ class Runner(Runs):
             ("workflow", "event"),
         )
         self.meters: dict[str, Meter] = {name: Meter("workflow") for name in workflows}
-        self._background = Background(runtime.ports.entropy.random)
         self._claiming: set[str] = set()
         self._names = {workflow.base for workflow in workflows.values()}
         self._claims = itertools.count()
@@ -76,15 +78,15 @@ class Runner(Runs):
         self._has_places = asyncio.Event()
         """Whether a queue may have a place for a run that waits."""
 
-    async def _create(self, head: Head) -> None:
-        if head.ready and self.workload.has_room and not head.queue:
-            owned = self._owned(head)
-            await self._claim(self._creation(owned), [owned], adopted=False)
-        elif head.queued:
-            await self.store.commit(self._creation(head))
-            self._has_places.set()
-        else:
-            await super()._create(head)
+    def _claimed_at_start(self, head: Head) -> Head:
+        return self._owned(head) if head.ready and self.workload.has_room and not head.queue else head
+
+    async def _commit_start(self, draft: Draft, step: Step | None, head: Head) -> bool:
+        claimed = head.status is Status.RUNNING and self.keys.head(head.path) in draft.puts
+        committing = self._commit(draft, step, head.id.encode())
+        return await self._claim(committing, [head] if claimed else [], adopted=False)
+
+    def _started(self, head: Head) -> None:
         self.events.add((head.workflow, "started"))
 
     async def _settled(self, path: str) -> Head:
@@ -95,10 +97,13 @@ class Runner(Runs):
                 return run.head
         return await super()._settled(path)
 
-    async def _wake_somebody(self, head: Head) -> None:
-        self._due.set()
-        if not self.workload.has_room or head.workflow not in self.workflows:
-            await super()._wake_somebody(head)
+    def _announce(self, head: Head) -> None:
+        if head.queued:
+            self._has_places.set()
+        elif head.status is Status.DUE and head.due - self.clock.time() < POLL_S:
+            self._due.set()
+            if not self.workload.has_room or head.workflow not in self.workflows:
+                super()._announce(head)
 
     # The life of a node.
 
@@ -174,14 +179,21 @@ class Runner(Runs):
             **changes,
         )
 
-    async def _claim(self, commit: Commit, heads: Sequence[Head], *, adopted: bool = True) -> None:
-        """Commit `heads`, which name this node as their owner, and start working on them."""
+    async def _claim(
+        self, committing: Awaitable[int | None], heads: Sequence[Head], *, adopted: bool = True
+    ) -> bool:
+        """Await the commit of `heads`, which name this node as their owner, and start working on them.
+
+        Returns False if `committing` gives no revision.
+        """
         paths = [head.path for head in heads]
         self._claiming.update(paths)
         try:
-            version = await self.store.commit(commit)
+            version = await committing
         finally:
             self._claiming.difference_update(paths)
+        if version is None:
+            return False
         for path, head in zip(paths, heads, strict=True):
             if (other := self.runs.get(path)) is not None:  # Two claims overlapped: the later one wins.
                 if other.version > version:
@@ -192,6 +204,7 @@ class Runner(Runs):
             run.task.add_done_callback(partial(self._over, run))
             if adopted:
                 self.events.add((head.workflow, "adopted"))
+        return True
 
     def _over(self, run: Run, _task: object) -> None:
         run.over.set()
@@ -257,8 +270,9 @@ class Runner(Runs):
     async def _take_queued(self, queue: Queue) -> float:
         """Take the runs that a queue has places for; return when its rate lets the next one begin."""
         places = Places(self.store, self.keys, queue)
+        at_once = min(_AT_ONCE, (self.store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN)
         while self.workload.has_room and len(places.passed_over) < _PAGE:
-            indexes = await places.next(self.clock.time(), _AT_ONCE)
+            indexes = await places.next(self.clock.time(), at_once)
             if not indexes:
                 break
             found = await asyncio.gather(*map(self._find_free, indexes), return_exceptions=True)
@@ -278,7 +292,7 @@ class Runner(Runs):
             if not taken:
                 continue
             try:
-                await self._claim(joined(places.commit(taken), *commits), heads)
+                await self._claim(self.store.commit(joined(places.commit(taken), *commits)), heads)
             except Conflict:  # Another node was quicker, or one of them was cancelled.
                 self._due.set()
                 break
@@ -381,7 +395,8 @@ class Runner(Runs):
         owned = self._owned(head, takeovers=head.takeovers + (head.status is Status.RUNNING))
         if owned.takeovers > _MAX_TAKEOVERS:
             owned = await self._count_again(owned)
-        await self._claim(self.keys.change(head, version, owned), [owned] if owned.owner else [])
+        commit = self.keys.change(head, version, owned)
+        await self._claim(self.store.commit(commit), [owned] if owned.owner else [])
 
     async def _find_free(self, index: str) -> tuple[Head, int] | None:
         """Return the run that an index entry stands for, with its version, if this node can take it."""
@@ -409,7 +424,7 @@ class Runner(Runs):
         past = await self.store.get(self.keys.past(head.path))
         kept = (head.arguments, head.result, b"" if past is None else past.value)
         pieces = await stale_pieces(self.store, self.keys, head.path, *kept)
-        await delete(
+        await erase(
             self.store,
             [*(entry.key for entry in journal), *pieces, index],
             (Check(self.keys.head(head.path), version),),

@@ -1,10 +1,15 @@
-"""`Runs`: what any program that is connected can do with the runs of workflows."""
+"""`Runs`: what any program that is connected can do with the runs of workflows.
+
+A start and a signal are written into a `Draft`. So they can share a commit with each other, and with all else
+that a transaction does.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -16,24 +21,24 @@ from ...errors import (
     Conflict,
     CoterieError,
     DeadlineExceeded,
+    Fenced,
     KeyReused,
     LeaseLost,
     NotFound,
     Overloaded,
     PermissionDenied,
-    TooLarge,
     Unavailable,
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step, ask
 from ...kernel.clock import ClusterClock
-from ...kernel.commits import joined
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...ports import Entropy, Store
-from ...ports.background import backoff_s, wait_at_most
+from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.codec import EncryptionKeys
 from ...ports.context import CURRENT, Principal, current, save_session
-from ...ports.store import ABSENT, Change, Check, Commit, Put, version_of
+from ...ports.store import ABSENT, Change
 from ...ports.wire import to_failure
+from ...state.strong.draft import Draft
 from .definition import WorkflowDefinition
 from .keys import Keys
 from .options import Options
@@ -44,18 +49,20 @@ from .records import (
     SEEN,
     Cause,
     Head,
+    Receipt,
     Status,
     encode,
     path_of,
     read_answers,
     read_head,
+    read_receipt,
     read_signals,
 )
-from .signals import Signal
+from .signals import Message
 from .steps import StepExecution
 from .tracing import starting
 
-__all__ = ["POLL_S", "WAKE", "Runs"]
+__all__ = ["POLL_S", "WAKE", "Runs", "Start"]
 
 WAKE = "workflows"
 """The message that tells a node that a run is due."""
@@ -69,6 +76,20 @@ _MAX_SIGNALS = 100
 """How many signals of one kind wait for a run."""
 
 
+class Start(msgspec.Struct, frozen=True):
+    """A run that is to be started."""
+
+    workflow: WorkflowDefinition[..., Any]
+    id: str
+    """With the prefix of its tenant."""
+    arguments: bytes
+    digest: bytes
+    """Of the arguments."""
+    options: Options
+    message: Message | None = None
+    """A signal for the run, whether it is new or not."""
+
+
 class Runs:
     """The runs of an app: to start them, to wait for them, and to change their state."""
 
@@ -79,8 +100,6 @@ class Runs:
         self.entropy: Entropy = ports.entropy
         self.keys: Keys = Keys(runtime.app.name)
         self.workflows: Mapping[str, WorkflowDefinition[..., Any]] = workflows
-        self.signals: Collection[str] = runtime.app.declared(Signal)
-        """The names of the signals of the app."""
         self.queries: Collection[str] = runtime.app.declared(Query)
         self.queues: Mapping[str, Queue] = runtime.app.declared(Queue)
         self.errors: ErrorRegistry = runtime.block(ServiceBlock).app.errors
@@ -91,6 +110,10 @@ class Runs:
         """How many callers wait for the end of a run by a watch."""
         self._looking: dict[str, asyncio.Event] = {}
         """Events that wake polling callers early if their run ends on this node, by path."""
+        self._unannounced: dict[str, None] = {}
+        """The workflows with a run that has become due, of which no node was told yet."""
+        self._announcing: asyncio.Task[None] | None = None
+        self._background = Background(ports.entropy.random)
         self._membership = runtime.block(MembershipBlock)
         self._encryption: dict[str, EncryptionKeys] = {
             workflow.base: workflow.encrypt for workflow in workflows.values() if workflow.encrypt is not None
@@ -101,51 +124,85 @@ class Runs:
         encryption = self._encryption.get(path.partition("/")[0])
         return Payloads(self.store, self.entropy, self.keys, path, encryption)
 
-    async def start(
-        self,
-        workflow: WorkflowDefinition[..., Any],
-        id_: str,
-        arguments: bytes,
-        digest: bytes,
-        options: Options,
-    ) -> str:
-        """Start a run unless there is one with this id, and return its id."""
-        if options.debounce_s:
-            return await self._start_last(workflow, id_, arguments, digest, options)
-        path = path_of(workflow.name, id_)
-        if len(arguments) > INLINE_BYTES and await self._is_there(path, digest):
-            return id_  # Do not write its large values again.
-        now = self.clock.time() if options.at is None else await self.clock.now()
-        due = options.due(await self.clock.after(0) if options.after_s else now)
-        head = await self._new(workflow, id_, arguments, digest, options, due=max(due, now))
-        try:
-            await self._create(head)
-        except Conflict:
-            if not await self._is_there(path, digest):
-                raise
-        return id_
+    async def close(self) -> None:
+        """Return once the nodes were told of the runs that this program has made due."""
+        if self._announcing is not None:
+            await self._announcing
 
-    async def _new(
-        self,
-        workflow: WorkflowDefinition[..., Any],
-        id_: str,
-        arguments: bytes,
-        digest: bytes,
-        options: Options,
-        *,
-        due: float,
-    ) -> Head:
+    # Starts and signals.
+
+    async def start(self, start: Start, step: Step | None = None) -> str:
+        """Start a run unless there is one with this id, and return its id. The same commit records `step`."""
+        path, is_small = path_of(start.workflow.name, start.id), len(start.arguments) <= INLINE_BYTES
+        async for failed in Attempts(self.entropy):
+            draft, execution = Draft(self.store), current().execution
+            if isinstance(execution, StepExecution):  # A step may start a run only while it owns its own.
+                draft.fences.append(execution.owner)
+            if not failed and is_small and start.message is None and not start.options.debounce_s:
+                # Most ids are new, so spare the read. If this one is not, the commit fails.
+                draft.reads[self.keys.head(path)] = None
+            head = await self.draft_start(draft, start, claim=True)
+            if await self._commit_start(draft, step, head):
+                return head.id
+        raise Conflict(f"the run {path} changed during each attempt to start it")
+
+    async def signal(self, path: str, message: Message, step: Step | None = None) -> None:
+        """Send a run a signal. The same commit records `step`."""
+        async for _ in Attempts(self.entropy):
+            draft = Draft(self.store)
+            await self.draft_signal(draft, path, message)
+            if await self._commit(draft, step) is not None:
+                return
+        raise Conflict(f"the run {path} changed during each attempt to give it a signal")
+
+    async def _commit_start(self, draft: Draft, step: Step | None, head: Head) -> bool:
+        return await self._commit(draft, step, head.id.encode()) is not None
+
+    async def _commit(self, draft: Draft, step: Step | None, result: bytes = b"") -> int | None:
+        """Commit a draft and return the revision, or None if it has to be drafted again."""
+        try:
+            version = await draft.commit(step, result)
+        except (Conflict, LeaseLost) as error:
+            if isinstance(error, Fenced):
+                raise
+            return None
+        draft.notify()
+        return version
+
+    async def draft_start(self, draft: Draft, start: Start, *, claim: bool = False) -> Head:
+        """Add a start to `draft`, and return the run: a new one, or the one that has this id already.
+
+        With `claim`, this node may name itself as the owner. Raises `KeyReused` if the id is taken by a run
+        with other arguments, or of somebody else.
+        """
+        options = start.options
+        if options.debounce_s:
+            head = await self._draft_debounced(draft, start)
+        elif found := await self._drafted(draft, path_of(start.workflow.name, start.id)):
+            self._check_same(head := found, start)
+        else:
+            now = self.clock.time() if options.at is None else await self.clock.now()
+            due = options.due(await self.clock.after(0) if options.after_s else now)
+            head = await self._new(start, start.id, now, due)
+            head = self._claimed_at_start(head) if claim else head
+            self._draft_head(draft, None, head)
+        if start.message is not None:
+            await self.draft_signal(draft, head.path, start.message)
+        return head
+
+    async def _new(self, start: Start, id_: str, now: float, due: float) -> Head:
         """Return the head of a run that has yet to begin."""
-        payloads, now, queue = self.payloads(path_of(workflow.name, id_)), self.clock.time(), options.queue
+        workflow, options, queue = start.workflow, start.options, start.options.queue
+        payloads = self.payloads(path_of(workflow.name, id_))
         return Head(
             workflow=workflow.name,
             patches=workflow.patches,
             id=id_,
             status=Status.DUE,
-            arguments=await payloads.keep(arguments),
-            digest=payloads.mark(digest),
+            arguments=await payloads.keep(start.arguments),
+            digest=payloads.mark(start.digest),
             created=now,
-            due=due,
+            due=max(due, now),
             ready=due <= now,
             idle=True,
             queue="" if queue is None else queue.name,
@@ -158,97 +215,119 @@ class Runs:
             trace=starting(self.operations.tracer, CURRENT.get(None), workflow.name, id_),
         )
 
-    async def _start_last(
-        self,
-        workflow: WorkflowDefinition[..., Any],
-        name: str,
-        arguments: bytes,
-        digest: bytes,
-        options: Options,
-    ) -> str:
-        """Debounce: postpone the latest run for `name` and replace its arguments, or start a new one."""
-        latest = self.keys.latest(path_of(workflow.name, name))
-        async for _ in Attempts(self.entropy):
-            entry, now = await self.store.get(latest), await self.clock.after(0)
-            before, version = None, ABSENT
-            if entry is not None:
-                with suppress(NotFound):
-                    before, version = await self.find(path_of(workflow.name, entry.value.decode()))
-            if before is not None and not _same(before.principal, _caller()):
-                before = None
-            if before is None or before.began or before.status is not Status.DUE or before.cause is not None:
-                before, version = None, ABSENT
-            id_ = f"{name}/{self.entropy.identifier()}" if before is None else before.id
-            first = now if before is None else before.created
-            due = min(now + options.debounce_s, first + options.longest_s)
-            head = await self._new(workflow, id_, arguments, digest, options, due=max(due, now))
-            commit = self.keys.change(before, version, msgspec.structs.replace(head, created=first))
-            if before is None:
-                put = Put(latest, id_.encode(), await self.retention.lease())
-                commit = joined(commit, Commit((put,), (), (Check(latest, version_of(entry)),)))
-            try:
-                await self.store.commit(commit)
-            except LeaseLost:
-                self.retention.forget()
-            except Conflict:
-                continue
-            else:
-                if head.due - now < POLL_S:
-                    await self._wake_somebody(head)
-                return id_
-        raise Conflict(f"the run {latest} changed during each attempt to start it")
+    def _claimed_at_start(self, head: Head) -> Head:
+        """Return a new run with this program as its owner, if it can begin here at once."""
+        return head
 
-    async def _is_there(self, path: str, digest: bytes) -> bool:
-        """Return whether there is a run; raise `KeyReused` if it has other arguments."""
-        with suppress(NotFound):
-            head, who = await self.read(path), _caller()
-            if who is not None and not _same(head.principal, who):
-                raise KeyReused(
-                    f"the id of the run {path} is taken",
-                    hint="put the user into the id, or use per_tenant=True",
-                )
-            if self.payloads(path).is_mark(head.digest, digest):
-                return True
+    async def _draft_debounced(self, draft: Draft, start: Start) -> Head:
+        """Postpone the latest run for the id of `start` and replace its arguments, or start a new one."""
+        workflow, options, now = start.workflow.name, start.options, await self.clock.after(0)
+        key = self.keys.latest(path_of(workflow, start.id))
+        latest = await draft.read(key)
+        before = latest and await self._drafted(draft, path_of(workflow, latest.decode()))
+        if before and before.is_untouched and _same(before.principal, _caller()):
+            id_, first = before.id, before.created
+        else:
+            before, id_, first = None, f"{start.id}/{self.entropy.identifier()}", now
+            await draft.retain(key, id_.encode(), self.retention)
+        head = await self._new(start, id_, now, min(now + options.debounce_s, first + options.longest_s))
+        head = msgspec.structs.replace(head, created=first)
+        self._draft_head(draft, before, head)
+        return head
+
+    def _check_same(self, head: Head, start: Start) -> None:
+        """Raise `KeyReused` unless `start` repeats the start of this run."""
+        if (who := _caller()) is not None and not _same(head.principal, who):
             raise KeyReused(
-                f"the run {path} was started with other arguments",
+                f"the id of the run {head.path} is taken",
+                hint="put the user into the id, or use per_tenant=True",
+            )
+        if not self.payloads(head.path).is_mark(head.digest, start.digest):
+            raise KeyReused(
+                f"the run {head.path} was started with other arguments",
                 hint="use a new id for each piece of work",
             )
-        return False
 
-    async def _create(self, head: Head) -> None:
-        await self.store.commit(self._creation(head))
-        if head.due - head.created < POLL_S:
-            await self._wake_somebody(head)
+    async def draft_signal(self, draft: Draft, path: str, message: Message) -> None:
+        """Add a signal to `draft`. It wakes the run if that waits for it."""
+        name, mailbox = message.name, self.keys.mail(path)
+        if (head := await self._drafted(draft, path)) is None:
+            raise _no_run(path)
+        if message.id and not await self._draft_receipt(draft, head, message):
+            return
+        if head.has_ended:
+            raise Conflict(f"the run {path} has ended, so it takes no signals: it is {head.status}")
+        mail, sealed = await draft.read(mailbox) or b"", self.payloads(path).seal(message.value)
+        pending = read_signals(mail) if mail else []
+        if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or len(mail + sealed) > _MAILBOX_BYTES:
+            raise Overloaded(
+                f"the run {path} has yet to take {len(pending)} signals", hint=f"send {name!r} again later"
+            )
+        if (sessions := self.runtime.sessions) is not None:
+            seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
+            pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
+        draft.put(mailbox, encode([*pending, (name, sealed)]))
+        if name in head.signals:
+            self._draft_head(draft, head, head.released(self.clock.time()))
 
-    def _creation(self, head: Head) -> Commit:
-        """Return the commit that creates a run. A step may start one only while it owns its own run."""
-        commit, execution = self.keys.change(None, ABSENT, head), current().execution
-        return (
-            joined(commit, Commit(checks=execution.owner.checks))
-            if isinstance(execution, StepExecution)
-            else commit
-        )
+    async def _draft_receipt(self, draft: Draft, head: Head, message: Message) -> bool:
+        """Note that a run is given the signal with an id; return False if it was given that before."""
+        key, payloads = self.keys.receipt(head, message.name, message.id), self.payloads(head.path)
+        if (receipt := await draft.read(key)) is None:
+            await draft.retain(key, encode(Receipt(payloads.mark(message.digest))), self.retention)
+        elif not payloads.is_mark(read_receipt(receipt).digest, message.digest):
+            raise KeyReused(
+                f"the run {head.path} was given the signal {message.id!r} before, with another value",
+                hint="use a new id for each signal",
+            )
+        return receipt is None
+
+    async def _drafted(self, draft: Draft, path: str) -> Head | None:
+        """Return a run as it is once `draft` commits."""
+        value = await draft.read(self.keys.head(path))
+        return None if value is None else read_head(value)
+
+    def _draft_head(self, draft: Draft, before: Head | None, after: Head) -> None:
+        """Replace a head that `draft` has read, and its indexes."""
+        change, key = self.keys.change(before, ABSENT, after), self.keys.head(after.path)
+        if before is None:
+            draft.reads.setdefault(key, None)
+            draft.callbacks.append(partial(self._started, after))
+        for put in change.puts:
+            draft.put(put.key, put.value)
+        for index in change.deletes:
+            draft.delete(index)
+        draft.callbacks.append(partial(self._announce, after))
+
+    def _started(self, head: Head) -> None:
+        """Note that this program has started a run."""
+
+    # Reading and waiting.
 
     @property
     def nodes(self) -> list[Member]:
         """The nodes of the cluster, without those that only call."""
         return [each for each in self._membership.members if each.address]
 
-    async def check_access(self, workflow: str, path: str, id_: str) -> None:
-        """Raise `NotFound`, as for a run that does not exist, unless the caller owns it or may manage it."""
-        if (who := _caller()) is None:
-            return
-        head = await self.read(path)
-        if _same(head.principal, who):
-            return
+    async def check_access(self, workflow: str, path: str, id_: str, draft: Draft | None = None) -> None:
+        """Raise `NotFound`, as for a run that does not exist, unless the caller may reach it."""
+        if _caller() is not None:
+            head = await (self.read(path) if draft is None else self._drafted(draft, path))
+            if head is None or not self.may_access(workflow, id_, head):
+                raise _no_run(path)
+
+    def may_access(self, workflow: str, id_: str, head: Head) -> bool:
+        """Return whether the caller owns a run, or may manage it. `id_` is without the prefix of a tenant."""
+        if (who := _caller()) is None or _same(head.principal, who):
+            return True
         tenant = "" if head.principal is None else head.principal.tenant
         if who.kind == "node" and tenant in {"", who.tenant}:  # The app itself, at work for a tenant.
-            return
+            return True
         if ("manage", workflow) in self.runtime.app.rules and tenant == who.tenant:
             with suppress(PermissionDenied):
                 self.operations.authorize("manage", workflow, id_)
-                return
-        raise _no_run(path)
+                return True
+        return False
 
     async def read(self, path: str) -> Head:
         """Return the state of a run; raise `NotFound` if there is none."""
@@ -343,6 +422,8 @@ class Runs:
                 elif read_head(change.value).is_settled:
                     return
 
+    # Changes of state.
+
     async def cancel(self, path: str) -> bool:
         """Let a run be undone by whichever node takes it. Its owner can write nothing more.
 
@@ -386,50 +467,12 @@ class Runs:
                 pivot="",
                 idle=True,
                 recorded=0,
+                unread={},
                 turn=head.turn + 1,
                 arguments=arguments,
             )
 
         return await self._hand_over(path, again)
-
-    async def signal(self, path: str, name: str, value: bytes, step: Step | None = None) -> None:
-        """Send a run a signal, and wake it if it waits for that one. The same commit records `step`."""
-        if len(value) > INLINE_BYTES:
-            raise TooLarge(
-                f"the signal {name!r} has {len(value)} bytes; the limit is {INLINE_BYTES}",
-                hint="put it into a map, and send its key",
-            )
-        place, sealed = self.keys.mail(path), self.payloads(path).seal(value)
-        async for _ in Attempts(self.entropy):
-            head, version = await self.find(path)
-            if head.has_ended:
-                raise Conflict(f"the run {path} has ended, so it takes no signals: it is {head.status}")
-            entry = await self.store.get(place)
-            pending = [] if entry is None else read_signals(entry.value)
-            size = len(sealed) + (0 if entry is None else len(entry.value))
-            if sum(kind == name for kind, _ in pending) >= _MAX_SIGNALS or size > _MAILBOX_BYTES:
-                raise Overloaded(
-                    f"the run {path} has yet to take {len(pending)} signals",
-                    hint=f"send {name!r} again later",
-                )
-            if (sessions := self.runtime.sessions) is not None:
-                seen = sessions.start(save_session(), dict(pending).get(SEEN, b"").decode()).save()
-                pending = [(SEEN, seen.encode()), *(each for each in pending if each[0] != SEEN)]
-            put, unchanged = Put(place, encode([*pending, (name, sealed)])), Check(place, version_of(entry))
-            waits = name in head.signals
-            commit = Commit((put,), (), (unchanged, Check(self.keys.head(path), version)))
-            if waits:
-                commit = joined(commit, self.keys.change(head, version, head.released(self.clock.time())))
-            if step is not None:
-                commit = joined(
-                    await step.add_to(commit), Commit((), (), step.owner.checks, step.owner.fences)
-                )
-            with suppress(Conflict):
-                await self.store.commit(commit)
-                if waits:
-                    await self._wake_somebody(head)
-                return
-        raise Conflict(f"the run {path} changed during each attempt to give it a signal")
 
     async def _hand_over(self, path: str, change: Callable[[Head], Head | None]) -> bool:
         """Change a run and make it due now, unless `change` returns None; return whether it was changed."""
@@ -438,7 +481,7 @@ class Runs:
             changed = change(head)
             if changed is None:
                 return False
-            commit = self.keys.change(head, version, changed.released(self.clock.time()))
+            changed = changed.released(self.clock.time())
             if head.has_ended:  # As long as its last owner deletes the journal, that one has the index.
                 index = self.keys.index(msgspec.structs.replace(head, status=Status.RUNNING))
                 if await self.store.get(index) is not None:
@@ -446,16 +489,24 @@ class Runs:
                         f"the journal of {path} is still being deleted", hint="try again in a moment"
                     )
             with suppress(Conflict):
-                await self.store.commit(commit)
+                await self.store.commit(self.keys.change(head, version, changed))
                 # The owner goes first, so that it interrupts its step before the undo starts.
                 if not await self._wake([node for node in self.nodes if node.id == head.owner]):
-                    await self._wake_somebody(head)
+                    self._announce(changed)
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
 
-    async def _wake_somebody(self, head: Head) -> None:
-        """Tell a node that a run is due. If the message is lost, a node finds the run at its next poll."""
-        await self._wake([node for node in self.nodes if head.workflow in node.workflows])
+    def _announce(self, head: Head) -> None:
+        """Tell a node of a run that is due before its next poll, where it would find the run in any case."""
+        if head.due - self.clock.time() < POLL_S:
+            self._unannounced[head.workflow] = None
+            if self._announcing is None or self._announcing.done():
+                self._announcing = self._background.run("announcing runs", self._wake_nodes)
+
+    async def _wake_nodes(self) -> None:
+        while self._unannounced:
+            workflow, _ = self._unannounced.popitem()
+            await self._wake([node for node in self.nodes if workflow in node.workflows])
 
     async def _wake(self, nodes: list[Member]) -> bool:
         """Tell one of `nodes` to look for work, and return whether it answered."""

@@ -2,30 +2,66 @@
 
 from __future__ import annotations
 
+import hashlib
+import inspect
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from ...errors import InvalidArgument
-from ...kernel import checked_name
-from ...ports.codec import UNENCODABLE, Codec, codec_for
+import msgspec
 
-__all__ = ["Signal"]
+from ...errors import InvalidArgument, InvalidConfiguration, TooLarge
+from ...kernel import checked_name
+from ...ports.codec import UNENCODABLE, Codec, canonical, codec_for
+from .payloads import INLINE_BYTES
+from .records import checked_id
+
+__all__ = ["Message", "Signal"]
 
 R = TypeVar("R")
+
+
+class Message(msgspec.Struct, frozen=True):
+    """A signal on its way to a run."""
+
+    name: str
+    value: bytes
+    id: str = ""
+    """If it has one, the run receives it once, however often it is sent."""
+    digest: bytes = b""
+    """Of the value, if it has an id."""
 
 
 class Signal(Generic[R]):
     """A kind of message to runs of workflows: `await handle.signal(approved, True)`."""
 
-    def __init__(self, name: str, tp: type[R]) -> None:
+    def __init__(self, name: str, tp: type[R], validate: Callable[[R], object] | None = None) -> None:
+        if inspect.iscoroutinefunction(validate):
+            raise InvalidConfiguration(
+                f"the validator of {name!r} cannot be async",
+                hint="let it look only at the value, and check the rest in the workflow",
+            )
         self.name: str = checked_name("a signal", name)
         self.codec: Codec[R] = codec_for(tp)
+        self._validate = validate
 
     def __repr__(self) -> str:
         return f"<signal {self.name}>"
 
-    def encode(self, value: R) -> bytes:
-        """Encode `value`; raise `InvalidArgument` if it has the wrong type."""
+    def message(self, value: R, id_: str = "") -> Message:
+        """Encode `value`. Raises `InvalidArgument` if it has the wrong type, or what the validator raises."""
         try:
-            return self.codec.encode(self.codec.validate(value))
+            value = self.codec.validate(value)
+            encoded = self.codec.encode(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"the signal {self.name!r}: {error}") from error
+        if len(encoded) > INLINE_BYTES:
+            raise TooLarge(
+                f"the signal {self.name!r} has {len(encoded)} bytes; the limit is {INLINE_BYTES}",
+                hint="put it into a map, and send its key",
+            )
+        if self._validate is not None and self._validate(value) is False:
+            raise InvalidArgument(f"the validator of {self.name!r} refuses this value")
+        if id_ == "":
+            return Message(self.name, encoded)
+        digest = hashlib.blake2b(canonical(value), digest_size=8).digest()
+        return Message(self.name, encoded, checked_id("a signal", id_), digest)

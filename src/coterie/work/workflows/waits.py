@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -11,10 +10,10 @@ import msgspec
 from ...kernel import StepRecord
 from ...kernel.commits import joined
 from ...ports.background import cancel_and_wait
-from ...ports.store import Check, Commit, Put, version_of
+from ...ports.store import Commit, Put
 from .ownership import OwnedRun, is_cancelled
 from .player import Left, Player
-from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_signals
+from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode
 from .runs import POLL_S
 from .steps import Coro, SleepCall, StepCall, WaitCall
 from .workload import Workload
@@ -77,7 +76,7 @@ class Waits:
                 key + UNTIL, StepRecord("until", encode(until), encode(Detail(self._clock.time())))
             )
         while True:
-            mail, unchanged = await self._mailbox()
+            mail, unchanged = await run.mailbox()
             first = next((signal for signal in mail if signal[0] == call.signal.name), None)
             if first is None and (call.timeout_s is None or await self._clock.now() < until):
                 await self._idle(call.position, _Wait(until, call.signal.name))
@@ -132,19 +131,12 @@ class Waits:
             head = msgspec.structs.replace(
                 run.head, status=Status.DUE, due=due, owner="", signals=signals, takeovers=0
             )
-            mail, unchanged = await self._mailbox()
+            mail, unchanged = await run.mailbox()
             if any(name in signals for name, _ in mail):
                 head = head.released(self._clock.time())
             if await run.replace(head, Commit(checks=(unchanged,))):
                 return
             await run.check_owned()
-
-    async def _mailbox(self) -> tuple[list[tuple[str, bytes]], Check]:
-        """Return the pending signals, and a check that fails if they change."""
-        runs = self._run.runs
-        key = runs.keys.mail(self._run.head.path)
-        entry = await self._run.answer(partial(runs.store.get, key))
-        return [] if entry is None else read_signals(entry.value), Check(key, version_of(entry))
 
     async def _idle(self, position: str, wait: _Wait) -> None:
         """Wait for a moment, or raise `Left` if the whole run has nothing to do."""

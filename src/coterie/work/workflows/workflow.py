@@ -3,40 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
 
-from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked
+from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked, TooLarge
 from ...kernel import Execution, current_step
 from ...kernel.execution import before_effect
 from ...kernel.tenancy import tenant_prefix
-from ...ports.context import current, load_session, note_failure
+from ...ports.context import CURRENT, current, load_session, note_failure
+from ...state.strong.draft import Chore, Draft
 from .definition import WorkflowDefinition
 from .history import fork, terminate
 from .options import OPTIONS, Options
 from .queries import Query
 from .queues import Queue
-from .records import Status, path_of
-from .runs import Runs
-from .signals import Signal
+from .records import Status, checked_id, path_of
+from .runs import Runs, Start
+from .signals import Message, Signal
 from .steps import ContinueCall, Coro, ask, body_here, digest
 
-__all__ = ["Handle", "Workflow"]
+__all__ = ["Handle", "Starter", "Workflow"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
-_NO_OPTIONS = Options()
 _AT_ONCE = 100
 """How many runs `start_many` starts at the same time."""
+_MAX_STAGED_BYTES = 32_000
+"""Larger arguments may need commits of their own, which a transaction that fails would leave behind."""
 
 
 class Handle(Generic[R]):
@@ -99,17 +101,30 @@ class Handle(Generic[R]):
         """Continue a parked run from the step where it stopped. Does nothing to other runs."""
         await _acting((await self._runs()).resume(self.path))
 
-    async def signal(self, signal: Signal[A], value: A) -> None:
+    async def signal(self, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later.
 
-        Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. A step, an
-        idempotent call or an event handler sends a signal exactly once. If other code sends it again after an
-        error with an unknown outcome, the run may receive it twice.
+        Raises `Conflict` if the run has ended, and `Overloaded` if too many signals are pending. If the run
+        ends without taking the signal, a warning is logged, and its `status()` says so.
+
+        A step, an idempotent call or an event handler sends a signal exactly once. Other code can give it an
+        `id`. For a week by default, sending it again then does nothing, even if the run has ended meanwhile.
+        The same id with another value raises `KeyReused`.
         """
-        runs, encoded = await self._runs(), signal.encode(value)
+        runs, message = await self._runs(), signal.message(value, id)
         step = await current_step(f"signal {signal.name} to {self.path}")
         if step is None or step.result is None:
-            await _acting(runs.signal(self.path, signal.name, encoded, step))
+            await _acting(runs.signal(self.path, message, step))
+
+    def staged(self, draft: Draft, message: Message, /) -> None:
+        """Implement `Transaction.signal`."""
+        runs, path = self.workflow.runs(), self.path
+
+        async def deliver(draft: Draft) -> None:
+            await runs.check_access(self.workflow.name, path, self.id, draft)
+            await runs.draft_signal(draft, path, message)
+
+        _defer(draft, deliver)
 
     async def query(self, query: Query[A]) -> A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
@@ -139,13 +154,122 @@ class Handle(Generic[R]):
         return Handle(self.workflow, id)
 
 
+class Starter(Generic[P, R]):
+    """A workflow with options: what `Workflow.options` returns. It can start any number of runs."""
+
+    def __init__(self, workflow: Workflow[P, R], options: Options, message: Message | None = None) -> None:
+        self._workflow = workflow
+        self._options = options
+        self._message = message
+
+    def with_signal(self, signal: Signal[A], value: A, *, id: str = "") -> Starter[P, R]:  # noqa: A002
+        """Also send the run a signal, in the commit that starts it, or on its own if the run exists.
+
+            await cart.options(id=user).with_signal(added, item).start(user)
+
+        `id` and the errors are those of `Handle.signal`: a run that has ended does not start again.
+        """
+        if self._message is not None:
+            raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
+        return Starter(self._workflow, self._options, signal.message(value, id))
+
+    async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Start a run, or find the one with this id, and return its handle."""
+        workflow, here, id_ = self._workflow, current(), self._options.id
+        if not id_ and here.execution is not None:
+            id_ = workflow.id_here(here.execution)
+        start = workflow.to_start(args, kwargs, self._options, self._message, id_)
+        await before_effect(here)
+        id_ = await _acting(workflow.runs().start(start))
+        return Handle(workflow, id_.removeprefix(workflow.id_prefix()))
+
+    async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Start a run, or find the one with this id, and wait for its result."""
+        handle = await self.start(*args, **kwargs)
+        return await handle.result()
+
+    def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Implement `Transaction.start`."""
+        workflow, options = self._workflow, self._options
+        start = workflow.to_start(args, kwargs, options, self._message, options.id)
+        if options.debounce_s:
+            raise InvalidArgument(
+                "a transaction cannot start a debounced run", hint="start it after the transaction"
+            )
+        if len(start.arguments) > _MAX_STAGED_BYTES:
+            raise TooLarge(
+                f"the arguments of {workflow.name} are too large for a start in a transaction",
+                hint=f"put what exceeds {_MAX_STAGED_BYTES:,} bytes into a map, and pass its key",
+            )
+        _defer(draft, partial(workflow.runs().draft_start, start=start))
+        return Handle(workflow, start.id.removeprefix(workflow.id_prefix()))
+
+
 class Workflow(WorkflowDefinition[P, R]):
     """A function whose runs continue until they end, on another node if necessary."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run and wait for its result. As a step of another workflow, it is a child of that one."""
-        handle = await self._start(args, kwargs)
-        return await handle.result()
+        chosen: dict[str, Any] = {
+            name: kwargs.pop(name) for name in OPTIONS & kwargs.keys() - self._defaults.keys()
+        }
+        return await self.options(**chosen).run(*args, **kwargs)
+
+    def options(
+        self,
+        *,
+        id: str | None = None,  # noqa: A002
+        after_s: float = 0.0,
+        at: datetime | None = None,
+        queue: Queue | None = None,
+        key: str = "",
+        priority: int = 0,
+        attributes: Mapping[str, str] = {},
+        debounce_s: float = 0.0,
+        longest_s: float = math.inf,
+    ) -> Starter[P, R]:
+        """Say how to start a run: `await checkout.options(id=order.id).start(order)`.
+
+        There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
+        differ. The id is free again once the run has been deleted, by default a week after it ends.
+
+        The run begins now, in `after_s` seconds, or `at` a given time.
+
+        With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
+        Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
+        turns.
+
+        `attributes`, such as `{"customer": "ada"}`, make the run searchable: `coterie workflows shop:app
+        --with customer=ada`.
+
+        With `debounce_s`, the run begins once nobody has started the same `id` for that long, or at the
+        latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
+        has begun creates another run, so each run gets its own id, which is in the handle.
+        """
+        options = Options(
+            id="" if id is None else checked_id("a run", id),  # An empty one would start a run each time.
+            after_s=after_s,
+            at=at,
+            queue=self.queue if queue is None else queue,
+            key=key,
+            priority=priority,
+            attributes=attributes,
+            debounce_s=debounce_s,
+            longest_s=longest_s,
+        )
+        return Starter(self, options)
+
+    def _with_options_in(self, kwargs: dict[str, Any]) -> Starter[..., R]:
+        """Take the options out of keyword arguments."""
+        chosen = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
+        if both := chosen.keys() & self._defaults.keys():
+            raise InvalidArgument(
+                f"{min(both)!r} is both an option and a parameter of the workflow {self.name}",
+                hint=f"keep them apart: {self.base}.options(...).start(...)",
+            )
+        if "id" in chosen:
+            checked_id("a run", chosen["id"])
+        return self.options(**chosen)
 
     @overload
     def run(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
@@ -153,8 +277,7 @@ class Workflow(WorkflowDefinition[P, R]):
     def run(self: Callable[[*Ts], Coro[A]], *args: *Ts, id: str) -> Coro[A]: ...
     async def run(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # it takes them all
         """Start a run, or find the one with this `id`, and wait for its result. See `start`."""
-        handle = await self._start(args, options)
-        return await handle.result()
+        return await self._with_options_in(options).run(*args, **options)
 
     @overload
     def start(self, *args: P.args, **kwargs: P.kwargs) -> Coro[Handle[R]]: ...
@@ -173,25 +296,15 @@ class Workflow(WorkflowDefinition[P, R]):
         longest_s: float = math.inf,
     ) -> Coro[Handle[A]]: ...
     async def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
-        """Start a run now, in `after_s` seconds, or `at` a given time, and return its handle.
+        """Start a run, and return its handle.
 
-        With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
-        Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
-        turns.
-
-        `attributes`, such as `{"customer": "ada"}`, make the run searchable: `coterie workflows shop:app
-        --with customer=ada`.
-
-        There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
-        differ. The id is free again once the run has been deleted, by default a week after it ends.
-
-        With `debounce_s`, the run begins once nobody has started the same `id` for that long, or at the
-        latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
-        has begun creates another run, so each run gets its own id, which is in the handle.
-
-        If you use options, pass the workflow's arguments by position.
+        This also takes what `options` describes. Then pass the workflow's arguments by position.
         """
-        return await self._start(args, options)
+        return await self._with_options_in(options).start(*args, **options)
+
+    def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Implement `Transaction.start`."""
+        return self._with_options_in(kwargs).staged(draft, *args, **kwargs)
 
     async def start_many(
         self: Callable[[*Ts], Coro[A]],
@@ -209,44 +322,44 @@ class Workflow(WorkflowDefinition[P, R]):
         `id` computes a run's id from its arguments, and `key` its key in the queue. If this fails halfway,
         call it again with the same arguments: it starts the missing runs.
         """
-        start: Any = functools.partial(
-            cast("Workflow[..., A]", self).start, after_s=after_s, at=at, queue=queue, priority=priority
+        options = partial(
+            cast("Workflow[..., A]", self).options, after_s=after_s, at=at, queue=queue, priority=priority
         )
+
+        async def start(arguments: tuple[*Ts]) -> Handle[A]:
+            starter = options(id=checked_id("a run", id(*arguments)), key=key(*arguments) if key else "")
+            return await starter.start(*arguments)
+
         handles: list[Handle[A]] = []
         each = iter(many)
         while part := list(islice(each, _AT_ONCE)):
-            starting = (
-                start(*arguments, id=id(*arguments), key=key(*arguments) if key else "") for arguments in part
-            )
-            handles += await asyncio.gather(*starting)
+            handles += await asyncio.gather(*map(start, part))
         return handles
 
     def handle(self, id: str) -> Handle[R]:  # noqa: A002
         """Return the handle of an existing run."""
         return Handle(self, id)
 
-    async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
-        chosen: dict[str, Any] = {name: kwargs.pop(name) for name in OPTIONS & kwargs.keys()}
-        if self.queue is not None and chosen.get("queue") is None:
-            chosen["queue"] = self.queue
-        options = Options(**chosen) if chosen else _NO_OPTIONS
-        runs, here, id_ = self.runs(), current(), options.id
-        if "id" in chosen:
-            path_of(self.name, id_)  # An empty one would start another run each time.
+    def to_start(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        options: Options,
+        message: Message | None,
+        id_: str,
+    ) -> Start:
+        """Check that the caller may start such a run, and encode it. Without `id_`, it gets a random one."""
+        runs = self.runs()
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
         given = self._bind(args, kwargs)
-        runs.operations.authorize("start", self.name, id_, lambda: self._defaults | given)
-        if not id_ and here.execution is not None:
-            id_ = self.id_here(here.execution)
+        runs.operations.authorize("start", self.name, options.id, lambda: self._defaults | given)
         changed = {name: value for name, value in given.items() if value != self._defaults[name]}
         arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
         if (prefix := self.id_prefix()) and options.key:
             options = msgspec.structs.replace(options, key=prefix + options.key)
         id_ = prefix + (id_ or runs.entropy.identifier())
-        await before_effect(here)
-        id_ = await _acting(runs.start(self, id_, arguments, recognized, options))
-        return Handle(self, id_.removeprefix(prefix))
+        return Start(self, id_, arguments, recognized, options, message)
 
     def id_prefix(self) -> str:
         """Return what the stored ids of the caller's runs begin with. Empty without `per_tenant`."""
@@ -282,7 +395,8 @@ class Workflow(WorkflowDefinition[P, R]):
 
         async def start(tick: float) -> Handle[R]:
             time = datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
-            return await self._start(arguments(tick), {"id": time if name == self.base else f"{name}:{time}"})
+            starter: Starter[..., R] = self.options(id=time if name == self.base else f"{name}:{time}")
+            return await starter.start(*arguments(tick))
 
         return start
 
@@ -315,6 +429,20 @@ class Workflow(WorkflowDefinition[P, R]):
                 hint="declare it with @app.workflow before the node starts, and use the same app",
             )
         return runs
+
+
+def _defer(draft: Draft, chore: Chore) -> None:
+    """Let `draft` do a chore before its commit, for the principal and the tenant of the calling code."""
+    here = current()
+
+    async def as_caller(draft: Draft) -> None:
+        token = CURRENT.set(here)
+        try:
+            await chore(draft)
+        finally:
+            CURRENT.reset(token)
+
+    draft.defer(chore, as_caller)
 
 
 async def _acting(change: Coro[A]) -> A:
