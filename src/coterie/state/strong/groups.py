@@ -39,12 +39,12 @@ class _MemberDraft(Draft):
     def __init__(self, store: Store, entries: dict[str, Entry | None]) -> None:
         super().__init__(store)
         self.refused: bool = False
-        self._entries = entries
+        self.entries: dict[str, Entry | None] = entries
 
     async def fetch(self, stored: str) -> Entry | None:
-        if stored in self._entries:
-            return self._entries[stored]
-        return self._entries.setdefault(stored, await super().fetch(stored))
+        if stored in self.entries:
+            return self.entries[stored]
+        return self.entries.setdefault(stored, await super().fetch(stored))
 
     def require_own_commit(self) -> None:
         self.refused = True
@@ -117,6 +117,8 @@ class TransactionGroup:
         """Add a transaction to the next commit; return false if what it has read has changed since."""
         entries, all_, draft = self.entries, self._all, txn.draft
         reads, puts, deletes = all_.reads, all_.puts, all_.deletes
+        if draft.reads and draft.entries is not entries:
+            return False  # It may bring back the stale entry that made a commit fail, again and again.
         for key, seen in draft.reads.items():
             if key not in entries:
                 if _uncommitted(seen):
@@ -152,6 +154,7 @@ class TransactionGroup:
                 version = await all_.commit(step)
         except BaseException:
             entries.clear()
+            self.entries = {}
             self._room = max(1, self._room // 2)  # Fewer keys are less likely to conflict.
             self._without_cache = _COMMITS_WITHOUT_CACHE
             raise
