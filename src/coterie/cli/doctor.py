@@ -14,11 +14,11 @@ import msgspec
 
 from ..errors import DeadlineExceeded, Unavailable
 from ..gateway.admin.checks import CHECKS
-from ..gateway.admin.cluster import TIMEOUT_S
 from ..gateway.admin.diagnosis import Finding, finding
 from ..gateway.admin.doctor import Diagnosis, doctor
 from ..gateway.admin.registry import Cli
 from ..kernel import Runtime
+from ..kernel.questions import TIMEOUT_S
 from .generator import Program, command
 from .output import echo, print_json, visible
 

@@ -14,6 +14,7 @@ from ..kernel.telemetry import Family
 from ..ports.background import Background
 from ..state.merged.block import ReplicationBlock
 from .centre import Centre
+from .registry import EDGES
 from .session import EdgeSession
 
 __all__ = ["CentreBlock"]
@@ -32,7 +33,7 @@ class CentreBlock(Block):
         self._sessions: dict[EdgeSession, Callable[[], None]] = {}
         self._per_principal = Counter[str]()
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=60.0)
-        runtime.control.answer("edges", lambda: [each.record for each in self._sessions if each.record.name])
+        EDGES.answer(runtime, lambda _: [each.record for each in self._sessions if each.record.name])
 
     @contextmanager
     def admit(self, session: EdgeSession, end: Callable[[], None], limit: int) -> Generator[None, None, None]:

@@ -11,13 +11,14 @@ import msgspec
 
 from ..errors import Conflict, PermissionDenied, Unavailable
 from ..kernel import Attempts, Runtime
+from ..kernel.questions import Question
 from ..kernel.reading import read_all
 from ..ports.codec import record_decoder
 from ..ports.context import Principal
 from ..ports.store import ABSENT, Check, Commit, Put, version_of
 from ..state.merged.roster import digest_of
 
-__all__ = ["EdgeRecord", "Registry"]
+__all__ = ["EDGES", "EdgeRecord", "Registry"]
 
 _MAX_LOOKUPS = 20
 _FORGET_AFTER_S = 90 * 86400.0
@@ -52,6 +53,10 @@ _read_record = record_decoder(EdgeRecord, "the record of an edge")
 
 def _identity(who: Principal | None) -> tuple[str, ...]:
     return () if who is None else who.identity
+
+
+EDGES = Question[None, list[EdgeRecord]]("edges")
+"""Which edges are connected to a node."""
 
 
 class Registry:

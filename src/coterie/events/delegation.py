@@ -13,8 +13,9 @@ from collections.abc import Sequence
 import msgspec
 
 from ..errors import Fenced, Outcome, Unavailable
-from ..kernel import Runtime, ask
+from ..kernel import Runtime
 from ..kernel.partitions.groups import Ownership
+from ..kernel.questions import Question
 from ..kernel.telemetry.logs import mark_logged, redact, unexpected
 from ..ports.log import Stored
 from ..ports.store import Check, Fence
@@ -53,6 +54,7 @@ class _Result(msgspec.Struct, frozen=True):
     trace: str = ""
 
 
+_HANDLE = Question[_Assignment, _Result]("handle")
 _ERRORS = {"outage": Unavailable, "fenced": Fenced, "undecodable": Undecodable, "failed": AssistantError}
 
 
@@ -74,7 +76,7 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
             return _Result(journal.keys, outcome, redact(text), redact(traceback.format_exc()))
         return _Result(journal.keys)
 
-    runtime.control.serve(f"handle {subscription.name}", _Assignment, handle)
+    _HANDLE.about(subscription.name).answer(runtime, handle)
 
 
 async def delegate(
@@ -83,9 +85,7 @@ async def delegate(
     """Let the node at the end of `channel` handle events, and raise an error like that of its handler."""
     assignment = _Assignment(owner.partition, events, attempt, owner.checks)
     try:  # The consumer cancels this when the handler's time is up, or the assistant leaves the cluster.
-        result = await ask(
-            channel, f"handle {owner.unit}", _Result, body=assignment, timeout_s=_MAX_TIMEOUT_S
-        )
+        result = await _HANDLE.about(owner.unit).ask(channel, assignment, timeout_s=_MAX_TIMEOUT_S)
     except BaseException as error:
         if getattr(error, "outcome", None) is not Outcome.NOT_APPLIED:
             checkpoint.expect(events)

@@ -9,9 +9,10 @@ from contextlib import suppress
 from functools import partial
 
 from ..errors import CoterieError, InvalidArgument, Overloaded
-from ..kernel import Runtime, ask
+from ..kernel import Runtime
 from ..kernel.clock import ClusterClock
 from ..kernel.membership import MembershipBlock
+from ..kernel.questions import Question
 from ..ports.background import Background
 from ..ports.log import Record
 from ..ports.store import Put
@@ -20,6 +21,7 @@ from .keys import RELAY, Keys
 
 __all__ = ["Outbox"]
 
+_RELAY = Question[int, None]("relay")
 _MAX_EVENTS = 10_000
 _MAX_BYTES = 64 * 1024 * 1024
 """So much may wait in the outbox of a partition."""
@@ -49,7 +51,7 @@ class Outbox:
         self._full: set[int] = set()
         self._waking: dict[int, bool] = {}
         """The partitions whose relays are being woken, and whether that has to be done once more."""
-        runtime.control.serve(f"relay {topic}", int, self._woken)
+        _RELAY.about(topic).answer(runtime, self._woken)
 
     @property
     def full(self) -> bool:
@@ -133,9 +135,9 @@ class Outbox:
                 for member in members.members:
                     if owner is not None and member.id.encode() == owner.value:
                         channel = runtime.channels[member.address]
-                        await ask(channel, f"relay {self._topic}", object, body=partition, timeout_s=_WAKE_S)
+                        await _RELAY.about(self._topic).ask(channel, partition, timeout_s=_WAKE_S)
         del self._waking[partition]
 
-    async def _woken(self, partition: int) -> None:
+    def _woken(self, partition: int) -> None:
         if partition in self.relays:
             self.relays[partition]()

@@ -26,6 +26,7 @@ from ..errors import (
     PermissionDenied,
 )
 from ..kernel import Runtime
+from ..kernel.questions import TIMEOUT_S
 from ..ports.context import CURRENT, Call
 from ..security.audit import AuditLog
 from ..security.permission_block import PermissionBlock
@@ -33,7 +34,6 @@ from ..security.permissions import Permissions
 from .access import Access, check_same_site
 from .admin.about import about
 from .admin.chaos import heal
-from .admin.cluster import TIMEOUT_S
 from .admin.registry import Endpoint, endpoints
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import DRAINS, JSON, Exchange

@@ -2,7 +2,6 @@
 
 from .channels import Channels
 from .contention import Attempts
-from .control import Control, ask, ask_at
 from .declarations import Declarations, Startable, checked_function, checked_name
 from .events import Listener, PolicyEvent, PolicyEventKind
 from .execution import (
@@ -28,7 +27,6 @@ __all__ = [
     "Attempts",
     "Block",
     "Channels",
-    "Control",
     "Declarations",
     "Execution",
     "GlobalTransactions",
@@ -51,8 +49,6 @@ __all__ = [
     "Step",
     "StepRecord",
     "StoreLease",
-    "ask",
-    "ask_at",
     "checked_function",
     "checked_name",
     "current_step",

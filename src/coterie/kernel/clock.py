@@ -9,12 +9,13 @@ from statistics import median_high, median_low
 
 from ..errors import CoterieError
 from ..ports.background import cancel_and_wait
-from .control import ask
 from .members import Member, members_of
+from .questions import Question
 from .runtime import Runtime
 
 __all__ = ["ClusterClock"]
 
+_TIME = Question[None, float]("time")
 _VOTERS = 5
 _MAX_STEP_S = 1.0
 """Clocks that differ by more than this contradict each other."""
@@ -42,7 +43,7 @@ class ClusterClock:
         """The most nodes that have agreed on the time, counted up to three."""
         self._valid_until = -math.inf
         self._asking: asyncio.Task[None] | None = None
-        runtime.control.answer("time", self._local.time)
+        _TIME.answer(runtime, lambda _: self._local.time())
 
     async def now(self) -> float:
         """Return a time that has certainly come. Compare deadlines with it."""
@@ -106,7 +107,7 @@ class ClusterClock:
         if member.id == runtime.id:
             return self._own
         with suppress(CoterieError):
-            time = await ask(runtime.channels[member.address], "time", float, timeout_s=_ASK_S)
+            time = await _TIME.ask(runtime.channels[member.address], None, timeout_s=_ASK_S)
             ended = self._local.boottime()
             if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
                 return _clamp(self._own, time - ended, time - began)

@@ -8,12 +8,13 @@ from collections.abc import Iterable
 
 import msgspec
 
+from .questions import Question
 from .runtime import Block, Runtime
 from .telemetry import Family, counter
 from .telemetry.log_output import LogHandler
 from .telemetry.logs import ErrorGroup, ErrorGroups, add_context, conceal, parse_levels
 
-__all__ = ["LevelChange", "LogBlock", "NodeErrors", "NodeLevels"]
+__all__ = ["ERRORS", "LEVELS", "SET_LEVELS", "LevelChange", "LogBlock", "NodeErrors", "NodeLevels"]
 
 _log = logging.getLogger("coterie.logs")
 _configured: dict[str, int] = {}
@@ -43,6 +44,11 @@ class NodeErrors(msgspec.Struct, frozen=True):
     dropped: int
 
 
+ERRORS = Question[float, NodeErrors]("errors")
+LEVELS = Question[None, NodeLevels]("log_levels")
+SET_LEVELS = Question[LevelChange, NodeLevels]("set_log_levels")
+
+
 class LogBlock(Block):
     """Answers `coterie errors` and `coterie log-level`."""
 
@@ -57,14 +63,14 @@ class LogBlock(Block):
         conceal(
             "(settings)", runtime.config.cluster_key, runtime.config.http_token, runtime.config.edge_token
         )
-        runtime.control.serve("errors", float, self._errors)
-        runtime.control.serve("set_log_levels", LevelChange, self._change)
-        runtime.control.answer("log_levels", self._levels)
+        ERRORS.answer(runtime, self._errors)
+        SET_LEVELS.answer(runtime, self._change)
+        LEVELS.answer(runtime, lambda _: self._levels())
 
-    async def _errors(self, since_s: float) -> NodeErrors:
+    def _errors(self, since_s: float) -> NodeErrors:
         return NodeErrors(self._groups.since(self.runtime.ports.clock.time() - since_s), self._groups.dropped)
 
-    async def _change(self, change: LevelChange) -> NodeLevels:
+    def _change(self, change: LevelChange) -> NodeLevels:
         levels = parse_levels(change.levels)
         self._restore()
         if levels:

@@ -23,7 +23,6 @@ from ..ports.store import Entry
 from ..ports.tls import Credentials
 from ..ports.usage import Usage
 from .channels import Channels
-from .control import Control
 from .declarations import Declarations
 from .operations import Observer, Operations
 from .requirement import Requirement
@@ -119,7 +118,8 @@ class Runtime:
         """How journals and replies store results, unless as they are."""
         if app.result_keys is not None:
             self.results = EncryptedResults(app.result_keys, ports.entropy)
-        self.control: Control = Control()
+        self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
+        """How this node answers each `Question`, by its target."""
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.channels.close)

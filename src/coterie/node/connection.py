@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from ..gateway.admin.cluster import node_statuses
 from ..gateway.admin.facts import NodeStatus
+from ..gateway.admin.nodes import node_statuses
 from ..kernel import Block, Declarations, NodeConfig, Observer, Ports, Runtime
 from ..ports.context import CURRENT
 from .opening import open_runtime

@@ -5,22 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from ..gateway import Gateway, HttpServer
+from ..gateway.admin.facts import DETAIL, SUMMARIES
 from ..kernel import Runtime
 from ..kernel.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges, otlp, process
 from ..kernel.telemetry.exemplars import with_exemplars
 from ..kernel.telemetry.history import (
-    DETAIL,
     FRAME_S,
-    SUMMARIES,
-    Detail,
     MetricHistory,
-    Period,
-    Periods,
     Snapshot,
-    Summary,
 )
 from ..kernel.telemetry.red import red_families
 from ..ports.background import Background
@@ -62,9 +57,8 @@ class NodeMetrics:
             self._export = otlp_metrics.MetricExport(
                 runtime.app.name, runtime.name, runtime.ports.clock.time()
             )
-        periods: Any = Periods
-        runtime.control.serve(DETAIL, Period, self._detail)
-        runtime.control.serve(SUMMARIES, periods, self._summaries)
+        DETAIL.answer(runtime, lambda period: self._history.detail(self._snapshot(), period))
+        SUMMARIES.answer(runtime, lambda periods: self._history.summaries(self._snapshot(), periods))
 
     @property
     def uptime_s(self) -> float:
@@ -189,9 +183,3 @@ class NodeMetrics:
         if self._export is not None and self._started:
             families = self.collect(() if self._gateway is None else self._gateway.collect())
             self._export.push(families, self._runtime.ports.clock.time())
-
-    async def _detail(self, period: Period) -> Detail | None:
-        return self._history.detail(self._snapshot(), period)
-
-    async def _summaries(self, periods: Periods) -> list[Summary | None]:
-        return self._history.summaries(self._snapshot(), periods)

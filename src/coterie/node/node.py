@@ -23,7 +23,7 @@ from ..events.publishing import Publisher
 from ..events.reading import Tail
 from ..events.topic import Subscription, Topic
 from ..gateway import GatewayConfig, HttpServer
-from ..gateway.admin.facts import NodeFacts
+from ..gateway.admin.facts import FACTS, NodeFacts
 from ..kernel import Block, NodeConfig, Observer, Ports, Runtime
 from ..kernel.sessions.session import Session
 from ..kernel.settings.addresses import advertised_http
@@ -101,7 +101,7 @@ class Node:
         try:
             self.metrics = NodeMetrics(runtime, lambda: not self.ready())
             self._stack.push_async_callback(self.metrics.close)
-            runtime.control.answer("facts", self.facts)
+            FACTS.answer(runtime, lambda _: self.facts())
             CURRENT.set(runtime.call)
             await runtime.prepare()
             if self.config.http != "off":

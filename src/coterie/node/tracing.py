@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, ClassVar
 
+from ..gateway.admin.facts import TRACE_HANDLERS, TRACE_SEARCH, TRACE_SPANS, TRACE_SUMMARIES
 from ..kernel import Block, Runtime
 from ..kernel.telemetry import Family, counter, gauge, otlp
-from ..kernel.telemetry.spans import Search, SpanBuffer
+from ..kernel.telemetry.spans import SpanBuffer
 from ..kernel.telemetry.tracing import Tracer
 from ..ports.usage import Usage
 
@@ -45,12 +46,12 @@ class TracingBlock(Block):
         if not tracer.delegates and otlp.wanted("TRACES"):
             self.export = otlp.SpanExport(runtime.app.name, runtime.name, tracer.dropped)
             tracer.export = self.export.add
-        runtime.control.serve("traces.search", Search, partial(self._read, SpanBuffer.search))
-        runtime.control.serve("traces.summaries", list[str], partial(self._read, SpanBuffer.summaries))
-        runtime.control.serve("traces.spans", list[str], partial(self._read, SpanBuffer.spans))
-        runtime.control.serve("traces.handlers", list[str], partial(self._read, SpanBuffer.handler_errors))
+        TRACE_SEARCH.answer(runtime, partial(self._read, SpanBuffer.search))
+        TRACE_SUMMARIES.answer(runtime, partial(self._read, SpanBuffer.summaries))
+        TRACE_SPANS.answer(runtime, partial(self._read, SpanBuffer.spans))
+        TRACE_HANDLERS.answer(runtime, partial(self._read, SpanBuffer.handler_errors))
 
-    async def _read(self, read: Callable[[SpanBuffer, Any], list[Any]], question: object) -> list[Any]:
+    def _read(self, read: Callable[[SpanBuffer, Any], list[Any]], question: object) -> list[Any]:
         return read(self.tracer.buffer, question) + read(self.tracer.in_progress(), question)
 
     async def close(self) -> None:

@@ -12,6 +12,7 @@ from admin_sample import app, ask, cards, limits, orders, pay, sealed, serving, 
 from coterie import App, Conflict, Unavailable, quorum
 from coterie.errors import LeaseLost
 from coterie.gateway import operators as admin
+from coterie.gateway.admin.facts import FACTS, NodeFacts
 from coterie.gateway.admin.nodes import nodes
 from coterie.gateway.admin.registry import endpoints
 from coterie.gateway.admin.services import breakers
@@ -162,11 +163,11 @@ async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch
     async with serving() as (node, api):
         asked: list[None] = []
 
-        def facts() -> object:
+        def facts(_: None) -> NodeFacts:
             asked.append(None)
             return node.facts()
 
-        node.runtime.control.answer("facts", facts)
+        FACTS.answer(node.runtime, facts)
         await asyncio.gather(*(api("nodes") for _ in range(20)))
         assert len(asked) == 1
         replies = [await api.post("scan_map", name="stock", prefix=prefix) for prefix in "abc"]
@@ -178,7 +179,7 @@ async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch
 async def test_a_node_that_hangs_is_listed_as_silent() -> None:
     async with Cluster(App("hangs"), lease_s=60) as cluster:
         first, second, _ = (node.runtime for node in cluster.nodes)
-        second.control.serve("facts", object, lambda _: asyncio.Event().wait())
+        FACTS.answer(second, lambda _: asyncio.Event().wait())
         while len(found := await nodes(first)) < 3:
             pass
         assert [each.answers for each in found] == [True, False, True]

@@ -21,13 +21,13 @@ from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
 from coterie.calls.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.cli.main import _cli
 from coterie.gateway.admin.checks import CHECKS
-from coterie.gateway.admin.cluster import TIMEOUT_S
 from coterie.gateway.admin.diagnosis import Facts, Finding, diagnose, finding
 from coterie.gateway.admin.doctor import doctor, gather
 from coterie.kernel import Runtime
 from coterie.kernel.detection import DetectionBlock, health
 from coterie.kernel.members import members_of
 from coterie.kernel.membership import MembershipBlock
+from coterie.kernel.questions import TIMEOUT_S
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.system import SystemClock
@@ -109,7 +109,8 @@ async def test_a_large_cluster_delays_its_pings_until_somebody_waits(monkeypatch
     monkeypatch.setattr(health, "_FEW_PEERS", 1)
     monkeypatch.setattr(health, "_SPREAD_S", 3600.0)
     async with Clinic(App("a"), 3) as clinic:
-        monkeypatch.setattr(health, "ask", ping := Mock(wraps=health.ask))  # Failure detection pings too.
+        ping = Mock(wraps=health.PING.ask)
+        monkeypatch.setattr(health, "PING", Mock(ask=ping))  # Failure detection pings too.
         await clinic.checks()
         assert not ping.called
         token = TIMEOUT_S.set(60.0)

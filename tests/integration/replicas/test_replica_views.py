@@ -25,7 +25,6 @@ from coterie import (
     Unavailable,
 )
 from coterie.gateway.admin import diagnosis, replicas
-from coterie.gateway.admin.cluster import TIMEOUT_S
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.replicas import (
     MapHealth,
@@ -34,6 +33,7 @@ from coterie.gateway.admin.replicas import (
     forget_replica,
     replication,
 )
+from coterie.kernel.questions import TIMEOUT_S
 from coterie.kernel.tenancy import as_tenant
 from coterie.node import Node, connect
 from coterie.ports.context import CURRENT

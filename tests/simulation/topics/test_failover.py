@@ -12,6 +12,7 @@ from virtual import FaultyCluster, simulate, until
 from coterie import App, Event, Transaction
 from coterie.gateway.admin.topics import topics
 from coterie.kernel.detection import DetectionBlock
+from coterie.kernel.questions import PING
 from coterie.ports.context import current
 
 Fault = Callable[[FaultyCluster], Awaitable[object]]
@@ -41,7 +42,7 @@ async def isolate(cluster: FaultyCluster) -> None:
 async def pause(cluster: FaultyCluster) -> None:
     """The node accepts connections, but answers nobody."""
     runtime = cluster.nodes[-1].runtime
-    runtime.control.serve("ping", object, lambda _: asyncio.sleep(AWAY_S, runtime.id))
+    PING.answer(runtime, lambda _: asyncio.sleep(AWAY_S, runtime.id))
     await runtime.block(DetectionBlock).close()
     await cut_off_from_store(cluster)
 

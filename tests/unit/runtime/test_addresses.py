@@ -10,7 +10,7 @@ import pytest
 from coterie import App
 from coterie.cli.up import node_config
 from coterie.errors import InvalidConfiguration
-from coterie.kernel import ask
+from coterie.kernel.questions import PING
 from coterie.kernel.settings.addresses import advertised
 from coterie.node import Node, NodeConfig, connect
 
@@ -59,6 +59,6 @@ async def move_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
             node = Node(app, config)
             await node.start()
             port = node.wire_address.removeprefix("localhost:")
-            assert await ask(caller.runtime.channels[node.wire_address], "ping", str, timeout_s=60) == node.id
+            assert await PING.ask(caller.runtime.channels[node.wire_address], None, timeout_s=60) == node.id
             await node.drain()
             await node.close()

@@ -13,6 +13,7 @@ import msgspec
 from ...kernel import Block, Kind, NodeConfig, Observer, PolicyEvent, PolicyEventKind, Runtime
 from ...kernel.detection import DetectionBlock
 from ...kernel.membership import MemberDirectory, MembershipBlock
+from ...kernel.questions import Question
 from ...kernel.settings.addresses import advertised
 from ...kernel.telemetry import Counter, Family, Key, Reading
 from ...ports.store import Entry
@@ -32,8 +33,9 @@ from .replies import Replies, is_retained
 from .routing import Router
 from .spec import MethodSpec, ServiceSpec
 
-__all__ = ["PolicyMetrics", "ServiceBlock"]
+__all__ = ["BREAKERS", "PolicyMetrics", "ServiceBlock"]
 
+BREAKERS = Question[None, list[tuple[str, str, str]]]("breakers")
 _STREAM_GRACE_S = 5.0
 """How long a draining node lets streams run before it ends them."""
 
@@ -84,7 +86,7 @@ class ServiceBlock(Block):
         self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
-        runtime.control.answer("breakers", self._tripped)
+        BREAKERS.answer(runtime, lambda _: self._tripped())
 
     def send_with(self, service: ServiceSpec, send: Send) -> None:
         """Let another block deliver the calls to a service. Call it before the blocks are opened."""
@@ -167,7 +169,7 @@ class ServiceBlock(Block):
             replies=self.replies,
             operations=runtime.operations,
             admissions=self._admissions,
-            control=runtime.control,
+            answers=runtime.answers,
             receivers=self._receivers,
         )
         for binding in self._bindings:

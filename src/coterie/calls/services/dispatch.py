@@ -19,7 +19,7 @@ from ...errors import (
     RemoteError,
     most_similar,
 )
-from ...kernel import Control, Execution, Operations, PolicyEvent, PolicyEventKind
+from ...kernel import Execution, Operations, PolicyEvent, PolicyEventKind
 from ...kernel.sessions.calls import answer, answer_stream
 from ...kernel.sessions.session import Session, Sessions
 from ...kernel.telemetry import Family
@@ -95,7 +95,7 @@ class Dispatcher:
 
     `instances` has the instance of each hosted service by name; `bindings` is what the handles find
     in `current()` while a method runs. Latencies are measured with `clock`, or with the loop's time,
-    which uvloop keeps in milliseconds. `control` answers the requests of the nodes themselves.
+    which uvloop keeps in milliseconds. `answers` are those to the questions of other nodes.
     `receivers` answer the methods with these targets, in place of the instances.
     """
 
@@ -111,7 +111,7 @@ class Dispatcher:
         replies: Replies | None = None,
         operations: Operations | None = None,
         admissions: Admissions | None = None,
-        control: Control | None = None,
+        answers: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
         receivers: Mapping[str, Receiver] | None = None,
     ) -> None:
         self._node = node
@@ -122,7 +122,7 @@ class Dispatcher:
         self._spans = ServerSpans(self._operations.tracer, errors)
         self._sessions = bindings.get(Sessions) is not None
         self._slow_s, self._inspects_all = self._spans.slow_s, self._spans.always or self._sessions
-        self._control = control or Control()
+        self._answers = {} if answers is None else answers
         self._loop_time = asyncio.get_running_loop().time
         self._time = self._loop_time if clock is None else clock.monotonic
         self._receivers = receivers or {}
@@ -326,7 +326,7 @@ class Dispatcher:
     def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
         target = request.target
         if target not in self._unary and self._resolve(target, streaming=False) is None:
-            return self._answer_control(target, request.body)
+            return self._answer_question(target, request.body)
         hosted, arguments = self.accept(target, request.body)
         sent = request.metadata
         here = Call(self._node, self._bindings, request.deadline, sent)
@@ -341,11 +341,10 @@ class Dispatcher:
         """A node without causal maps still passes on the session of its caller."""
         return self._sessions or (here.metadata is not None and here.metadata.causal is not None)
 
-    async def _answer_control(self, target: str, body: bytes) -> bytes:
-        reply = await self._control.reply(target, body)
-        if reply is None:
+    async def _answer_question(self, target: str, body: bytes) -> bytes:
+        if target not in self._answers:
             raise self._unknown(target, streaming=False)
-        return reply
+        return await self._answers[target](body)
 
     def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
         hosted, arguments = self.accept(request.target, request.body, streaming=True)

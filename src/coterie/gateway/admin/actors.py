@@ -13,9 +13,8 @@ from ...kernel.names import unquoted
 from ...kernel.reading import pages
 from ...ports.store import Commit, version_of
 from ...work.actors import ActorSpec
-from ...work.actors.facts import ActiveActor, NodeActors
+from ...work.actors.facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from ...work.actors.records import PARTITIONS, group_keys, partition_of, read_reminder
-from .cluster import ask_all
 from .registry import Cli, action, find, query
 from .values import Limit, Tenant, for_tenant, json_of, shown
 
@@ -85,7 +84,7 @@ async def actors(runtime: Runtime) -> Actors:
     specs = runtime.app.declared(ActorSpec)
     if not specs:
         return Actors([], [])
-    answers, types = await ask_all(runtime, "actors", dict[str, NodeActors]), []
+    answers, types = await ACTORS.ask_all(runtime, None), []
     for name, spec in sorted(specs.items()):
         owned = len(await read_all(runtime.ports.store, spec.keys.owners))
         nodes = [each[name] for each in answers.answered.values() if name in each]
@@ -167,7 +166,7 @@ async def cancel_reminder(
             f"{name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"
         )
     await runtime.ports.store.commit(Commit((), (stored,)))
-    await ask_all(runtime, "actor_edited", object, body=stored)
+    await EDITED.ask_all(runtime, stored)
 
 
 def _spec(runtime: Runtime, name: str) -> ActorSpec:
@@ -175,7 +174,7 @@ def _spec(runtime: Runtime, name: str) -> ActorSpec:
 
 
 async def _active(runtime: Runtime, name: str, path: str, limit: int) -> list[ActiveActor]:
-    answers = await ask_all(runtime, "activations", list[ActiveActor], body=(name, path, limit))
+    answers = await ACTIVATIONS.ask_all(runtime, (name, path, limit))
     found = (each for answer in answers.answered.values() for each in answer)
     return sorted(found, key=lambda each: (not each.hot, -each.messages_per_s, each.type, each.key))[:limit]
 

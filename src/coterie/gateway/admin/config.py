@@ -11,8 +11,8 @@ from ...kernel import Runtime
 from ...kernel.settings.config import OPTIONS, Option
 from ...ports import mask_url
 from ...ports.codec import codec_for
+from ...state.coordination.block import CONFIGS
 from ...state.coordination.settings import Settings, SettingsVersion
-from .cluster import ask_all
 from .registry import action, find, query
 from .values import Json, json_of, schema_of
 
@@ -80,7 +80,7 @@ async def configs(runtime: Runtime, name: str | None = None) -> list[Config]:
         coterie config history shop:app Limits
     """
     chosen = runtime.app.declared(Settings).values() if name is None else [_find(runtime, name)]
-    answers, found = await ask_all(runtime, "configs", dict[str, int]), []
+    answers, found = await CONFIGS.ask_all(runtime, None), []
     for each in chosen:
         codec = codec_for(each.model)
         versions = [

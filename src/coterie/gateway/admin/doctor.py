@@ -14,9 +14,10 @@ from ...events import Subscription, Topic
 from ...events.dead_letters import DeadLetters
 from ...events.facts import facts_of
 from ...kernel import Runtime
-from ...kernel.detection.health import RECENT_S, Health
+from ...kernel.detection.health import HEALTH, RECENT_S
 from ...kernel.members import members_of
 from ...kernel.membership import Member
+from ...kernel.questions import TIMEOUT_S
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
 from ...state.strong.two_phase import Coordinator
@@ -24,10 +25,9 @@ from ...work.schedules.inspection import job_states
 from ...work.schedules.schedule import Job
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
-from .cluster import TIMEOUT_S, ask_all
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .edges import edges
-from .facts import NodeFacts
+from .facts import FACTS
 from .indexes import indexes
 from .logs import errors
 from .registry import query
@@ -86,7 +86,7 @@ async def gather(runtime: Runtime) -> Facts:
 
 async def _nodes(runtime: Runtime, facts: Facts) -> None:
     answers, recent = await asyncio.gather(
-        ask_all(runtime, "facts", NodeFacts, members=facts.members), errors(runtime, since_s=RECENT_S)
+        FACTS.ask_all(runtime, None, members=facts.members), errors(runtime, since_s=RECENT_S)
     )
     facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
 
@@ -97,7 +97,7 @@ async def _replicas(runtime: Runtime, facts: Facts) -> None:
 
 async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
     asked = runtime.ports.clock.time()
-    answers = await ask_all(runtime, "health", Health, body=TIMEOUT_S.get() / 2, members=[member])
+    answers = await HEALTH.ask_all(runtime, TIMEOUT_S.get() / 2, members=[member])
     if (health := answers.answered.get(member)) is not None:
         facts.health[member] = health
         facts.clocks[member.name] = health.sent - runtime.ports.clock.time(), health.received - asked

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from ...edge.registry import EdgeRecord, Registry
+from ...edge.registry import EDGES, EdgeRecord, Registry
 from ...errors import Unavailable
 from ...kernel import Runtime
-from .cluster import TIMEOUT_S, ask_all
+from ...kernel.questions import TIMEOUT_S
 from .registry import query
 
 __all__ = ["edges"]
@@ -24,7 +24,7 @@ async def edges(runtime: Runtime) -> list[EdgeRecord]:
         coterie edges plant.py
         coterie edges plant.py --json
     """
-    records, answers = await asyncio.gather(_stored(runtime), ask_all(runtime, "edges", list[EdgeRecord]))
+    records, answers = await asyncio.gather(_stored(runtime), EDGES.ask_all(runtime, None))
     for connected in answers.answered.values():
         records += connected
     latest = {(each.name, each.principal): each for each in sorted(records, key=lambda each: each.seen_at)}

@@ -8,8 +8,22 @@ import msgspec
 
 from ...kernel.detection import DetectionStatus
 from ...kernel.membership import Member
+from ...kernel.questions import Question
+from ...kernel.telemetry.history import Detail, Period, Periods, Summary
+from ...kernel.telemetry.spans import Search, SpanData, TraceSummary
 
-__all__ = ["NodeFacts", "NodeStatus", "status_of"]
+__all__ = [
+    "DETAIL",
+    "FACTS",
+    "SUMMARIES",
+    "TRACE_HANDLERS",
+    "TRACE_SEARCH",
+    "TRACE_SPANS",
+    "TRACE_SUMMARIES",
+    "NodeFacts",
+    "NodeStatus",
+    "status_of",
+]
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +61,15 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
         """What it thinks of the others; None where gossip is turned off."""
         status = self.blocks.get("detection")
         return None if status is None else msgspec.convert(status, DetectionStatus)
+
+
+FACTS = Question[None, NodeFacts]("facts")
+DETAIL = Question[Period, Detail | None]("metrics.detail")
+SUMMARIES = Question[Periods, list[Summary | None]]("metrics.summaries")
+TRACE_SEARCH = Question[Search, list[TraceSummary]]("traces.search")
+TRACE_SUMMARIES = Question[list[str], list[TraceSummary]]("traces.summaries")
+TRACE_SPANS = Question[list[str], list[SpanData]]("traces.spans")
+TRACE_HANDLERS = Question[list[str], list[tuple[str, str]]]("traces.handlers")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):

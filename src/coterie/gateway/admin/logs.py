@@ -9,10 +9,9 @@ import msgspec
 
 from ...errors import InvalidArgument, NotFound, Outcome, Unavailable
 from ...kernel import Runtime
-from ...kernel.logs import LevelChange, NodeErrors, NodeLevels
+from ...kernel.logs import ERRORS, LEVELS, SET_LEVELS, LevelChange, NodeLevels
 from ...kernel.members import members_of
 from ...kernel.telemetry.logs import MAX_EXAMPLES, MAX_GROUPS, ErrorGroup, parse_levels
-from .cluster import ask_all
 from .registry import Cli, action, query
 
 __all__ = ["Errors", "For", "Levels", "errors", "log_levels", "set_log_level"]
@@ -40,7 +39,7 @@ class Levels(msgspec.Struct, frozen=True):
 @query("errors")
 async def errors(runtime: Runtime, *, since_s: Annotated[float, msgspec.Meta(gt=0)] = 3600.0) -> Errors:
     """Return the groups that occurred in the last `since_s` seconds. Each counts from its `first` on."""
-    answers = await ask_all(runtime, "errors", NodeErrors, body=since_s)
+    answers = await ERRORS.ask_all(runtime, since_s)
     found = (group for answer in answers.answered.values() for group in answer.groups)
     by_id = defaultdict[str, list[ErrorGroup]](list)
     for group in sorted(found, key=lambda each: -each.last):
@@ -65,7 +64,7 @@ def _merged(parts: list[ErrorGroup]) -> ErrorGroup:
 @query("log-level")
 async def log_levels(runtime: Runtime) -> Levels:
     """Return what each node logs now."""
-    answers = await ask_all(runtime, "log_levels", NodeLevels)
+    answers = await LEVELS.ask_all(runtime, None)
     return Levels(list(answers.answered.values()), answers.silent)
 
 
@@ -93,7 +92,7 @@ async def set_log_level(
     if not (chosen := [each for each in members if node in {"", each.name}]):
         names = ", ".join(each.name for each in members) or "none"
         raise NotFound(f"no node{f' called {node!r}' if node else ''} is running", hint=f"running: {names}")
-    answers = await ask_all(runtime, "set_log_levels", NodeLevels, body=change, members=chosen)
+    answers = await SET_LEVELS.ask_all(runtime, change, members=chosen)
     if answers.silent:
         message = f"{', '.join(answers.silent)} did not confirm the level; {len(answers.answered)} nodes did"
         raise Unavailable(message, outcome=Outcome.UNKNOWN)

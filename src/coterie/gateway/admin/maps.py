@@ -13,7 +13,7 @@ from ...state.merged.maps import MergedMap
 from ...state.strong import StrongMap
 from ...state.strong.binding import binding_of
 from ...state.strong.counters import StrongCounter
-from .cluster import ask_all
+from ...work.actors.facts import EDITED
 from .registry import Cli, Table, action, find, query
 from .values import Json, Limit, Tenant, for_tenant, json_of, shown
 
@@ -197,4 +197,4 @@ async def _tell_actors(runtime: Runtime, name: str, key: str) -> None:
     """If the entry is the state of an active actor, let it read the entry again."""
     if "actors" in runtime.app.features:
         stored = binding_of(find_map(runtime, name)).locate(key)
-        await ask_all(runtime, "actor_edited", object, body=stored)
+        await EDITED.ask_all(runtime, stored)

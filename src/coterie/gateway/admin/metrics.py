@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -14,16 +14,14 @@ from ...kernel import Runtime
 from ...kernel.members import members_of
 from ...kernel.telemetry import Reading
 from ...kernel.telemetry.history import (
-    DETAIL,
     FRAME_S,
     KEPT_S,
     MAX_WINDOW_S,
-    SUMMARIES,
     Detail,
     Period,
     Summary,
 )
-from .cluster import ask_all
+from .facts import DETAIL, SUMMARIES
 from .registry import query
 
 __all__ = ["Activity", "Edge", "History", "NodeLoad", "Point", "Red", "Saturation", "Top", "history", "top"]
@@ -122,8 +120,7 @@ async def top(
     """Return the load during the `window_s` before `at` (seconds since 1970), by default before now."""
     now = runtime.ports.clock.time()
     end = now if at is None else min(at, now)
-    optional: Any = Detail | None
-    answers = await ask_all(runtime, DETAIL, optional, body=Period(now - end, window_s))
+    answers = await DETAIL.ask_all(runtime, Period(now - end, window_s))
     details: dict[str, Detail] = {member.name: each for member, each in answers.answered.items() if each}
     queues = [
         Saturation(node, f"{each.queue} {each.name}", each.used, each.limit)
@@ -159,11 +156,9 @@ async def history(
     # All but the last step end at round times, so that a chart keeps its shape when it is refreshed.
     last = math.ceil(now / step_s)
     ends = [min(now, step * step_s) for step in range(last - math.ceil(since_s / step_s) + 1, last + 1)]
-    answers = await ask_all(
+    answers = await SUMMARIES.ask_all(
         runtime,
-        SUMMARIES,
-        list[Summary | None],
-        body=[Period(now - end, step_s) for end in ends],
+        [Period(now - end, step_s) for end in ends],
         members=[member for member in members_of(runtime) if node in {"", member.name}],
     )
     steps = zip(ends, zip(*answers.answered.values(), strict=False), strict=False)

@@ -11,11 +11,13 @@ import msgspec
 from ...errors import CoterieError
 from ...events.keys import Keys
 from ...kernel import Runtime, read_all
+from ...kernel.members import members_of
+from ...kernel.questions import TIMEOUT_S
 from ...state.coordination.inspection import scan_queues
-from .cluster import TIMEOUT_S, node_statuses
+from .facts import FACTS, NodeStatus, status_of
 from .registry import query
 
-__all__ = ["Held", "NodeSummary", "nodes"]
+__all__ = ["Held", "NodeSummary", "node_statuses", "nodes"]
 
 
 class Held(msgspec.Struct, frozen=True):
@@ -86,3 +88,15 @@ async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
                 if not (name := entry.key.removeprefix(owners)).startswith("-"):  # Coterie's own groups.
                     held[entry.value.decode()].append(Held("partition", name))
     return held
+
+
+async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> list[NodeStatus]:
+    """Return each node's account of itself, or why it gave none."""
+    members = members_of(runtime)
+    answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
+    return [
+        status_of(member, answers.answered[member])
+        if member in answers.answered
+        else NodeStatus(member=member, facts=None, error=answers.failed[member])
+        for member in members
+    ]

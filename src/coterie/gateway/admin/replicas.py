@@ -13,6 +13,7 @@ import msgspec
 
 from ...errors import CoterieError, InvalidArgument, NotFound, Outcome, Unavailable
 from ...kernel import Runtime
+from ...kernel.questions import TIMEOUT_S
 from ...kernel.tenancy import tenant_prefix
 from ...ports.store import validate_prefix
 from ...state.crdt import EMPTY, Entries, VersionVector, conflicts, is_absent, render
@@ -23,7 +24,6 @@ from ...state.merged.messenger import Counters
 from ...state.merged.quarantine import explanation
 from ...state.merged.roster import Replica, ReplicaState
 from ...state.merged.table import decode_rows
-from .cluster import TIMEOUT_S
 from .maps import MapSummary, find_any_map, maps
 from .registry import action, query
 from .text import counted, listed, span

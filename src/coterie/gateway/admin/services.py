@@ -22,11 +22,11 @@ from ...calls.services import (
     Sourced,
     make_client,
 )
+from ...calls.services.block import BREAKERS
 from ...errors import InvalidArgument, most_similar
 from ...kernel import NodeConfig, Runtime
 from ...kernel.members import members_of
 from ...ports.codec import type_name
-from .cluster import ask_all
 from .registry import Table, action, query
 from .values import for_tenant, schema_of
 
@@ -250,7 +250,7 @@ async def breakers(runtime: Runtime) -> Breakers:
     Examples:
         coterie breakers examples/shop.py
     """
-    answers = await ask_all(runtime, "breakers", list[tuple[str, str, str]])
+    answers = await BREAKERS.ask_all(runtime, None)
     names = {each.address: each.name for each in members_of(runtime)}
     found = [
         TrippedBreaker(member.name, method, names.get(address, address), state)

@@ -14,7 +14,7 @@ import msgspec
 from ...errors import InvalidArgument, NotFound
 from ...kernel import Runtime
 from ...kernel.telemetry.spans import Search, SpanData, TraceSummary
-from .cluster import ask_all
+from .facts import TRACE_HANDLERS, TRACE_SEARCH, TRACE_SPANS, TRACE_SUMMARIES
 from .registry import query
 
 __all__ = ["Row", "Trace", "Traces", "trace", "traces", "waterfall"]
@@ -63,12 +63,12 @@ async def traces(
     text = text.encode(errors="replace").decode()
     text = re.sub(r"^([A-Z]\w*)\.(\w+)$", r"\1/\2", text)  # The spans of `Shop.buy` are called `Shop/buy`.
     search = Search(text, failed, min_duration_s, slowest, limit)
-    found = await ask_all(runtime, "traces.search", list[TraceSummary], body=search)
+    found = await TRACE_SEARCH.ask_all(runtime, search)
     ranked = msgspec.structs.replace(search, limit=2 * limit * len(found.answered))
     ids = list(dict.fromkeys(each.trace_id for each in ranked.best(chain(*found.answered.values()))))[:limit]
     parts, handlers = await asyncio.gather(
-        ask_all(runtime, "traces.summaries", list[TraceSummary], body=ids, members=found.answered),
-        ask_all(runtime, "traces.handlers", list[tuple[str, str]], body=ids, members=found.answered),
+        TRACE_SUMMARIES.ask_all(runtime, ids, members=found.answered),
+        TRACE_HANDLERS.ask_all(runtime, ids, members=found.answered),
     )
     merged: dict[str, TraceSummary] = {}
     for part in chain(*parts.answered.values()):
@@ -107,7 +107,7 @@ async def _gather(runtime: Runtime, trace_id: str) -> Trace:
     asked: set[str] = set()
     wanted, members, silent = {trace_id}, None, []
     for _ in range(_MAX_HOPS):
-        answers = await ask_all(runtime, "traces.spans", list[SpanData], body=sorted(wanted), members=members)
+        answers = await TRACE_SPANS.ask_all(runtime, sorted(wanted), members=members)
         members = answers.answered
         silent += answers.silent
         spans |= {each.span_id: each for each in chain(*members.values())}

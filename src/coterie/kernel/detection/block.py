@@ -12,8 +12,9 @@ import msgspec
 from ...errors import CoterieError
 from ...ports.background import Background
 from ...ports.wire import Channel
-from .. import Block, Runtime, ask
+from .. import Block, Runtime
 from ..membership import Event, Member, MembershipBlock, MemberState
+from ..questions import PING, Question
 from ..telemetry import Family
 from .config import DetectionConfig
 from .detector import Detector
@@ -21,6 +22,8 @@ from .messages import State
 from .table import Known
 
 __all__ = ["DetectionBlock", "DetectionStatus"]
+
+_SUSPECTS = Question[None, list[str]]("suspects")
 
 
 class DetectionStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +52,7 @@ class DetectionBlock(Block):
         """None on a mere caller, and where gossip is turned off."""
         self._membership = runtime.block(MembershipBlock)
         self._background = Background(runtime.ports.entropy.random)
-        runtime.control.answer("suspects", self._suspects)
+        _SUSPECTS.answer(runtime, lambda _: self._suspects())
 
     async def open(self) -> None:
         if self.runtime.config.gossip_s and not self.runtime.node:
@@ -133,7 +136,7 @@ class DetectionBlock(Block):
             silent = asked.id
             with suppress(CoterieError):
                 channel = self.runtime.channels[asked.address]
-                suspects = await ask(channel, "suspects", list[str], timeout_s=period_s / 2)
+                suspects = await _SUSPECTS.ask(channel, None, timeout_s=period_s / 2)
                 self._membership.directory.suspect(frozenset(suspects))
                 silent = ""
 
@@ -143,4 +146,4 @@ def _known(member: Member) -> Known:
 
 
 async def _ping(channel: Channel, timeout_s: float) -> None:
-    await ask(channel, "ping", str, timeout_s=timeout_s)
+    await PING.ask(channel, None, timeout_s=timeout_s)

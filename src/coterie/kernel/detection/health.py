@@ -11,12 +11,13 @@ import msgspec
 
 from ...errors import CoterieError
 from ...ports.background import Background
-from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime, ask
+from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime
 from ..members import Event, EventKind, MemberState
 from ..membership import Member, MembershipBlock
+from ..questions import PING, Question
 from ..telemetry.log_output import LogHandler
 
-__all__ = ["DEATHS_S", "RECENT_S", "Death", "Health", "HealthBlock", "Probe"]
+__all__ = ["DEATHS_S", "HEALTH", "RECENT_S", "Death", "Health", "HealthBlock", "Probe"]
 
 RECENT_S = 300.0
 """For how long errors, events of policies and dropped log lines count as a present problem."""
@@ -63,6 +64,9 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """All log lines that it has dropped, if it did so recently."""
 
 
+HEALTH = Question[float, Health]("health")
+
+
 class _Trouble(Observer):
     kinds: frozenset[Kind] = frozenset()
 
@@ -98,7 +102,7 @@ class HealthBlock(Block):
         self._probing: asyncio.Task[None] | None = None
         self._awaited = asyncio.Event()
         self._found, self._found_at = Probe(), -math.inf
-        runtime.control.serve("health", float, self._health)
+        HEALTH.answer(runtime, self._health)
 
     def _follow(self, event: Event) -> None:
         if event.kind is EventKind.LEFT and event.member.state is MemberState.SERVING:
@@ -148,7 +152,7 @@ class HealthBlock(Block):
         if peer.id not in self._membership.membership.view.members:
             return ""
         try:
-            await ask(self.runtime.channels[peer.address], "ping", str, timeout_s=_PROBE_TIMEOUT_S)
+            await PING.ask(self.runtime.channels[peer.address], None, timeout_s=_PROBE_TIMEOUT_S)
         except CoterieError:
             return peer.id
         return ""

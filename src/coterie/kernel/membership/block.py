@@ -14,9 +14,10 @@ from typing import Any
 from ...errors import CoterieError
 from ...ports.background import Background
 from ...version import __version__
-from .. import Block, Runtime, ask
+from .. import Block, Runtime
 from ..clock import ClusterClock
 from ..members import Event, EventKind, Member, MemberState, View
+from ..questions import PING
 from ..telemetry import Family, counter, gauge
 from .directory import MemberDirectory
 from .membership import Membership, name_taken
@@ -53,7 +54,7 @@ class MembershipBlock(Block):
         runtime.bindings[MemberDirectory] = self.directory
         runtime.bindings[View] = self.membership.view
         self._clock = runtime.bindings[ClusterClock] = ClusterClock(runtime)
-        runtime.control.answer("ping", lambda: runtime.id)
+        PING.answer(runtime, lambda _: runtime.id)
 
     async def open(self) -> None:
         await self.runtime.with_engine(self.membership.start)
@@ -71,7 +72,7 @@ class MembershipBlock(Block):
         """Return when `member` is gone. Silence does not prove that: it may be behind a firewall."""
         runtime, answer = self.runtime, None
         with suppress(CoterieError):
-            answer = await ask(runtime.channels[member.address], "ping", str, timeout_s=1.0)
+            answer = await PING.ask(runtime.channels[member.address], None, timeout_s=1.0)
         if answer == member.id:
             raise name_taken(member, runtime.id)
         if member.machine == _machine() and not _is_other_process(member.pid):

@@ -6,13 +6,15 @@ import asyncio
 import logging
 
 from ...errors import CoterieError
-from .. import Runtime, ask, ask_at
+from .. import Runtime
 from ..members import Member, MemberState
+from ..questions import PING, Question
 from ..settings.addresses import is_loopback
 from .membership import Membership
 
 __all__ = ["Reachability"]
 
+_CALL_BACK = Question[str, str]("call_back")
 _log = logging.getLogger("coterie.membership")
 _PEERS = 3
 _TIMEOUT_S = 2.0
@@ -28,7 +30,7 @@ class Reachability:
     def __init__(self, runtime: Runtime, membership: Membership) -> None:
         self._runtime = runtime
         self._membership = membership
-        runtime.control.serve("call_back", str, self._call_back)
+        _CALL_BACK.answer(runtime, self._call_back)
 
     async def check(self) -> None:
         """Return once a node on another host has reached this one."""
@@ -71,7 +73,7 @@ class Reachability:
         """Return why `peer` cannot reach this node: empty if it can, and None if it does not answer."""
         try:
             channel = self._runtime.channels[peer.address]
-            return await ask(channel, "call_back", str, timeout_s=2 * _TIMEOUT_S, body=self._runtime.id)
+            return await _CALL_BACK.ask(channel, self._runtime.id, timeout_s=2 * _TIMEOUT_S)
         except CoterieError:
             return None
 
@@ -81,7 +83,7 @@ class Reachability:
         if id_ == runtime.id:
             return "another node advertises the same address"
         try:
-            answer = await ask_at(runtime.ports.wire, member.address, "ping", str, timeout_s=_TIMEOUT_S)
+            answer = await PING.ask_at(runtime.ports.wire, member.address, None, timeout_s=_TIMEOUT_S)
         except CoterieError as error:
             return f"{runtime.name} reports: {error.message}"
         return "" if answer == id_ else f"{runtime.name} finds another node there"

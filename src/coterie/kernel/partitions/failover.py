@@ -15,8 +15,9 @@ from functools import partial
 from ...errors import CoterieError, Unavailable
 from ...ports.background import Background
 from ...ports.store import ABSENT, Change, Check, Commit, Put
-from .. import Runtime, ask_at
+from .. import Runtime
 from ..membership import Member, MembershipBlock
+from ..questions import PING
 from .keys import GroupKeys
 
 __all__ = ["Failover"]
@@ -75,7 +76,7 @@ class Failover:
         wire = self._runtime.ports.wire
         try:
             async with asyncio.timeout(_PING_S):
-                return await ask_at(wire, member.address, "ping", str, timeout_s=2 * _PING_S) != member.id
+                return await PING.ask_at(wire, member.address, None, timeout_s=2 * _PING_S) != member.id
         except Unavailable:
             return True
         except TimeoutError:

@@ -17,11 +17,9 @@ from ...ports.usage import Usage
 from .red import Key, Reading
 
 __all__ = [
-    "DETAIL",
     "FRAME_S",
     "KEPT_S",
     "MAX_WINDOW_S",
-    "SUMMARIES",
     "Detail",
     "MetricHistory",
     "Period",
@@ -32,8 +30,6 @@ __all__ = [
 
 K = TypeVar("K")
 
-DETAIL, SUMMARIES = "metrics.detail", "metrics.summaries"
-"""The questions on the control channel."""
 FRAME_S = 5.0
 KEPT_S = 3600.0
 MAX_WINDOW_S = 300.0

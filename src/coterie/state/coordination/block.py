@@ -11,13 +11,17 @@ from ...kernel import (
     Requirement,
     Runtime,
 )
+from ...kernel.questions import Question
 from ...kernel.telemetry import Family, counter
 from ...ports.background import Background
 from .coordination import NEEDS, Coordination
 from .leaders import LeaderFunction
 from .settings import Settings, SettingsFeed
 
-__all__ = ["CoordinationBlock", "coordination_of"]
+__all__ = ["CONFIGS", "CoordinationBlock", "coordination_of"]
+
+CONFIGS = Question[None, dict[str, int]]("configs")
+"""Which version of each configuration a node has."""
 
 
 def coordination_of(runtime: Runtime) -> Coordination:
@@ -60,7 +64,7 @@ class CoordinationBlock(Block):
         }
 
     async def open(self) -> None:
-        self.runtime.control.answer("configs", self._versions)
+        CONFIGS.answer(self.runtime, lambda _: self._versions())
         for settings in self.runtime.app.declared(Settings).values():
             feed = self.runtime.bindings[SettingsFeed, settings] = settings.feed(self.coordination)
             await self._feeds.start(f"the configuration {settings.name!r}", feed.follow)

@@ -20,6 +20,7 @@ from ...errors import (
 from ...kernel import Runtime
 from ...kernel.channels import Channels
 from ...kernel.membership import Member
+from ...kernel.questions import Question
 from ...ports.wire import Failure
 from .roster import Replica, digest_of
 from .skew import CheckedClock
@@ -80,7 +81,7 @@ class Messenger:
             self.counters.bytes_sent += len(reply)
             return msgspec.Raw(reply)
 
-        self._runtime.control.serve(f"replica.{question}", tuple[int, msgspec.Raw], checked)
+        Question[tuple[int, msgspec.Raw], msgspec.Raw](f"replica.{question}").answer(self._runtime, checked)
 
     def answer(self, question: str, body: msgspec.Raw) -> Awaitable[object]:
         """Answer a question that has arrived inside another one."""

@@ -50,7 +50,7 @@ class Catalog:
         unique = [path + UNIQUE for path, index in self.indexes.items() if index.definition.unique]
         runtime.indexes = (*self.indexes, *unique)
         if unique:
-            runtime.control.serve(CLAIM_TERMS, tuple[str, Commit], self._claim_terms)
+            CLAIM_TERMS.answer(runtime, self._claim_terms)
 
     def bind(self, mapping: MapValues[V], definitions: Collection[IndexDefinition[V]] = ()) -> Expiry:
         """Make the handle of a map work in this process, and return what expires its entries."""

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from ...errors import AlreadyExists, CoterieError, Outcome, Unavailable
-from ...kernel import Runtime, ask
+from ...kernel import Runtime
 from ...kernel.membership import Member, MembershipBlock
+from ...kernel.questions import Question
 from ...kernel.reading import read_all
 from ...ports.codec import record_decoder
 from ...ports.store import Commit, Put
@@ -26,11 +27,10 @@ from .values import MapValues
 
 __all__ = ["CLAIM_TERMS", "ForeignIndexes"]
 
-CLAIM_TERMS = "claim_terms"
+CLAIM_TERMS = Question[tuple[str, Commit], Commit | str]("claim_terms")
 """The question to a node that declares a unique index. `IndexBinding.amendment` answers it."""
 _MAX_ASKED = 3
 _ASK_S = 2.0
-_ANSWER: Any = Commit | str
 _decode_member = record_decoder(Member, "a member")
 
 
@@ -108,9 +108,7 @@ class ForeignIndexes:
         first = runtime.ports.entropy.randbelow(len(index.enforcers))
         for address in (index.enforcers[first:] + index.enforcers[:first])[:_MAX_ASKED]:
             with suppress(CoterieError):
-                answer = await ask(
-                    runtime.channels[address], CLAIM_TERMS, _ANSWER, timeout_s=_ASK_S, body=body
-                )
+                answer = await CLAIM_TERMS.ask(runtime.channels[address], body, timeout_s=_ASK_S)
             if isinstance(answer, Commit):
                 return answer
             if answer:

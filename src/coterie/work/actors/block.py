@@ -24,9 +24,9 @@ from ...ports.usage import Usage
 from ...state.strong.catalog import Catalog
 from .client import ActorRemote
 from .detector import DeadlockDetector
-from .facts import ActiveActor, NodeActors
+from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .host import Host
-from .placement import Placement
+from .placement import CAN_READ, Placement
 from .records import PARTITIONS, group_keys
 from .resources import Resources
 from .spec import KEY, ActorSpec
@@ -66,10 +66,10 @@ class ActorBlock(Block):
         }
         for spec, remote in self._remotes.items():
             self.services.send_with(spec.service, remote.send)
-        runtime.control.answer("actors", self.summary)
-        runtime.control.serve("actor_edited", str, self._edited)
-        runtime.control.serve("actor_can_read", tuple[str, str, bytes], self._can_read)
-        runtime.control.serve("activations", tuple[str, str, int], self._activations)
+        ACTORS.answer(runtime, lambda _: self.summary())
+        EDITED.answer(runtime, self._edited)
+        CAN_READ.answer(runtime, self._can_read)
+        ACTIVATIONS.answer(runtime, self._activations)
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -185,7 +185,7 @@ class ActorBlock(Block):
             for name, host in self.hosts.items()
         }
 
-    async def _activations(self, wanted: tuple[str, str, int]) -> list[ActiveActor]:
+    def _activations(self, wanted: tuple[str, str, int]) -> list[ActiveActor]:
         """Return the busiest activations, given a type, a path and a limit. An empty string matches all."""
         name, path, limit = wanted
         found = []
@@ -205,7 +205,7 @@ class ActorBlock(Block):
                     )
         return found
 
-    async def _can_read(self, call: tuple[str, str, bytes]) -> bool:
+    def _can_read(self, call: tuple[str, str, bytes]) -> bool:
         """Return whether this version can read a message or a reminder, given its type, target and body."""
         name, target, body = call
         try:
@@ -217,7 +217,7 @@ class ActorBlock(Block):
             return False
         return True
 
-    async def _edited(self, stored: str) -> None:
+    def _edited(self, stored: str) -> None:
         """Forget what is known of a state or a reminder that an operator has changed in the Store."""
         for host in self.hosts.values():
             activation = host.active.get(stored.removeprefix(host.spec.keys.states))

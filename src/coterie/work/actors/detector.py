@@ -7,14 +7,16 @@ from itertools import islice
 from typing import NoReturn
 
 from ...errors import CoterieError
-from ...kernel import Runtime, ask
+from ...kernel import Runtime
 from ...kernel.membership import MembershipBlock
+from ...kernel.questions import Question
 from .cycles import Wait, deadlocks
 from .mailbox import Mailbox
 from .turns import Turn
 
 __all__ = ["DeadlockDetector"]
 
+_WAITS = Question[None, list[Wait]]("actor_waits")
 _PATIENCE_S = 0.1
 _ASK_S = 0.5
 _MAX_REPORTED = 1000
@@ -28,7 +30,7 @@ class DeadlockDetector:
         """The messages from other actors that are in a mailbox, oldest first."""
         self._runtime = runtime
         self._needed = asyncio.Event()
-        runtime.control.answer("actor_waits", self._waits)
+        _WAITS.answer(runtime, lambda _: self._waits())
 
     async def wait(self, turn: Turn, mailbox: Mailbox) -> None:
         """Like `mailbox.wait`, for a message from another actor. Raises `CallCycle` for a deadlock."""
@@ -66,7 +68,7 @@ class DeadlockDetector:
 
     async def _ask(self, address: str) -> list[Wait]:
         try:
-            return await ask(self._runtime.channels[address], "actor_waits", list[Wait], timeout_s=_ASK_S)
+            return await _WAITS.ask(self._runtime.channels[address], None, timeout_s=_ASK_S)
         except CoterieError:
             return []  # The deadlines of the calls end a deadlock that involves this node.
 

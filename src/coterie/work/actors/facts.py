@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-__all__ = ["ActiveActor", "NodeActors"]
+from ...kernel.questions import Question
+
+__all__ = ["ACTIVATIONS", "ACTORS", "EDITED", "ActiveActor", "NodeActors"]
 
 
 class NodeActors(msgspec.Struct, frozen=True):
@@ -30,3 +32,8 @@ class ActiveActor(msgspec.Struct, frozen=True):
     waiting: int
     hot: bool
     """It gets at least 100 messages a second and a quarter of its type's on the node, or 32 are waiting."""
+
+
+ACTORS = Question[None, dict[str, NodeActors]]("actors")
+ACTIVATIONS = Question[tuple[str, str, int], list[ActiveActor]]("activations")
+EDITED = Question[str, None]("actor_edited")

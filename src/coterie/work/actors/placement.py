@@ -6,14 +6,16 @@ import asyncio
 from contextlib import suppress
 
 from ...errors import CoterieError, LeaseLost
-from ...kernel import Retention, Runtime, ask
+from ...kernel import Retention, Runtime
 from ...kernel.membership import MembershipBlock
+from ...kernel.questions import Question
 from ...ports.store import Batch, Commit, Put
 from .records import PARTITIONS, group_keys
 from .spec import ActorSpec
 
-__all__ = ["Placement"]
+__all__ = ["CAN_READ", "Placement"]
 
+CAN_READ = Question[tuple[str, str, bytes], bool]("actor_can_read")
 _ASK_S = 1.0
 _PIN_S = 60.0
 """How long a partition stays on the node that it was moved to for a message. Then the plan applies again."""
@@ -66,5 +68,5 @@ class Placement:
     async def _can_read(self, address: str, target: str, body: bytes) -> bool:
         with suppress(CoterieError):
             channel, question = self._runtime.channels[address], (self._spec.name, target, body)
-            return await ask(channel, "actor_can_read", bool, timeout_s=_ASK_S, body=question)
+            return await CAN_READ.ask(channel, question, timeout_s=_ASK_S)
         return False

@@ -109,7 +109,7 @@ class Runner(Runs):
 
     def prepare(self) -> None:
         """Let others tell this node that there is work."""
-        self.runtime.control.answer(WAKE, self.wake)
+        WAKE.answer(self.runtime, lambda _: self.wake())
         self._membership.followers.append(lambda _event: self._orphaned.set())
         self._membership.followers.append(lambda _event: self._due.set())
 

@@ -29,9 +29,10 @@ from ...errors import (
     PermissionDenied,
     Unavailable,
 )
-from ...kernel import Attempts, Operations, Retention, Runtime, Step, ask
+from ...kernel import Attempts, Operations, Retention, Runtime, Step
 from ...kernel.clock import ClusterClock
 from ...kernel.membership import Member, MembershipBlock, MemberState
+from ...kernel.questions import Question
 from ...ports import Entropy, Store
 from ...ports.background import Background, backoff_s, wait_at_most
 from ...ports.codec import EncryptionKeys
@@ -64,7 +65,7 @@ from .tracing import starting
 
 __all__ = ["POLL_S", "WAKE", "Runs", "Start"]
 
-WAKE = "workflows"
+WAKE = Question[None, bool]("workflows")
 """The message that tells a node that a run is due."""
 POLL_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
@@ -513,7 +514,7 @@ class Runs:
         if serving := [node for node in nodes if node.state is MemberState.SERVING]:
             node = serving[self.entropy.randbelow(len(serving))]
             with suppress(CoterieError):
-                return await ask(self.runtime.channels[node.address], WAKE, bool, timeout_s=1.0)
+                return await WAKE.ask(self.runtime.channels[node.address], None, timeout_s=1.0)
         return False
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import msgspec
 import pytest
+from virtual import virtual
 
+from coterie import App
 from coterie.errors import Unavailable
-from coterie.kernel import Control, ask
+from coterie.kernel.questions import Question
 from coterie.ports.wire import Failure
+from coterie.testing import Cluster
 
 
 class Answering:
@@ -26,13 +30,17 @@ class Answering:
         return self.answer
 
 
-async def test_an_answer_comes_back_with_its_type() -> None:
-    control = Control()
-    control.answer("suspects", lambda: ["a", "b"])
-    answer = await control.reply("_node.suspects", b"")
-    assert answer is not None
-    assert await ask(Answering(answer), "suspects", list[str], timeout_s=1) == ["a", "b"]  # type: ignore[arg-type]
-    assert await control.reply("_node.other", b"") is None
+@virtual
+async def test_answers_come_back_with_their_types_from_the_nodes_that_know_the_question() -> None:
+    twice = Question[tuple[int, str], set[str]]("twice")
+    async with Cluster(App("asking")) as cluster:
+        first, second, third = (node.runtime for node in cluster.nodes)
+        twice.about("a").answer(first, lambda body: {body[0] * body[1]})
+        twice.about("a").answer(second, lambda body: asyncio.sleep(1, {body[1]}))
+        twice.about("b").answer(third, lambda _: set())
+        await asyncio.sleep(1)
+        answers = await twice.about("a").ask_all(third, (2, "x"))
+        assert (list(answers.answered.values()), answers.silent) == ([{"xx"}, {"x"}], [third.name])
 
 
 @pytest.mark.parametrize(
@@ -47,4 +55,4 @@ async def test_an_answer_comes_back_with_its_type() -> None:
 )
 async def test_what_cannot_be_read_counts_as_no_answer(answer: bytes | Exception) -> None:
     with pytest.raises(Unavailable, match=r"elsewhere:1 gave no answer to 'suspects'"):
-        await ask(Answering(answer), "suspects", list[str], timeout_s=1)  # type: ignore[arg-type]
+        await Question[None, list[str]]("suspects").ask(Answering(answer), None, timeout_s=1)  # type: ignore[arg-type]
