@@ -68,6 +68,7 @@ from .work.schedules import JobPolicy, Tick
 from .work.workflows import (
     Handle,
     Query,
+    RunStatus,
     Signal,
     Workflow,
     gather,
@@ -131,6 +132,7 @@ __all__ = [
     "Replicated",
     "Retry",
     "Role",
+    "RunStatus",
     "Secret",
     "Session",
     "Signal",

@@ -11,6 +11,7 @@ from .records import Head, Status
 from .runner import Runner
 from .runs import Runs
 from .signals import Signal
+from .status import RunStatus
 from .steps import gather, now, patched, sleep, step, step_key, wait_for
 from .workflow import Handle, Starter, Workflow
 
@@ -19,6 +20,7 @@ __all__ = [
     "Head",
     "Query",
     "Queue",
+    "RunStatus",
     "Runner",
     "Runs",
     "Signal",

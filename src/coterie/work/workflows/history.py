@@ -1,4 +1,4 @@
-"""Tools for operators: find runs, read their history, fork them, and terminate them."""
+"""Find runs, read their history, fork them, and terminate them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from ...calls.resilience.stepping import within
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
 from ...kernel import Attempts, StepRecord, read_all, read_record
 from ...kernel.commits import in_parts
-from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store
+from ...kernel.reading import pages
+from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
 from .keys import path_in_index
 from .ownership import OwnedRun
@@ -79,8 +80,8 @@ async def find_runs(
 ) -> list[Head]:
     """Return at most `limit` runs for which `may` holds. Of those that have ended, the latest come first."""
     found: list[Head] = []
-    async with aclosing(runs_in_pages(runs, wanted)) as pages:
-        async for page in pages:
+    async with aclosing(runs_in_pages(runs, wanted)) as parts:
+        async for page in parts:
             found += filter(may, page)
             if len(found) >= limit:
                 break
@@ -99,7 +100,7 @@ async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[Head]
     beginning = f"{name}/" if (name := wanted.workflow.partition("@")[0]) else ""
     seen: set[str] = set()
     for prefix in indexes:
-        async for entries in _pages(runs.store, prefix):
+        async for entries in _index_pages(runs, prefix):
             paths = [path for entry in entries if wanted.search in (path := path_in_index(entry.key))]
             new = [path for path in paths if path.startswith(beginning) and path not in seen]
             heads = await asyncio.gather(*(runs.store.get(keys.head(path)) for path in new))
@@ -113,7 +114,7 @@ async def count_runs(runs: Runs, status: Status, *, limit: int) -> int:
     """Count the runs with a status, up to `limit`. This reads only their index."""
     count = 0
     for prefix in _indexes(runs, status):
-        async for entries in _pages(runs.store, prefix):
+        async for entries in _index_pages(runs, prefix):
             if (count := count + len(entries)) >= limit:
                 return limit
     return count
@@ -126,15 +127,11 @@ def _indexes(runs: Runs, status: Status) -> tuple[str, ...]:
     return ({Status.PARKED: keys.parked, Status.RUNNING: keys.owned}.get(status, keys.ended(status)),)
 
 
-async def _pages(store: Store, prefix: str) -> AsyncIterator[tuple[Entry, ...]]:
-    after, more = "", True
-    while more:
-        page = await store.scan(prefix, after=after, limit=_PAGE)
-        if page.entries:
-            yield page.entries
-            after = page.entries[-1].key
-        if more := page.more:
-            await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
+async def _index_pages(runs: Runs, prefix: str) -> AsyncIterator[list[Entry]]:
+    """Yield the index entries under a prefix, one for each run."""
+    async for entries in pages(runs.store, prefix, size=_PAGE):
+        yield [entry for entry in entries if not runs.keys.is_timeout(entry.key)]
+        await asyncio.sleep(0)  # An embedded engine never waits, and a node has calls to answer.
 
 
 async def read_run(runs: Runs, path: str) -> tuple[Head, dict[str, StepRecord]]:
@@ -174,7 +171,7 @@ async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
 async def last_step_at(runs: Runs, head: Head) -> float:
     """Return when a run that is in progress has ended its last step, or when it began."""
     last = max(head.began, head.created)  # A fork has begun before it was created.
-    async for entries in _pages(runs.store, runs.keys.journal(head.path, head.turn)):
+    async for entries in pages(runs.store, runs.keys.journal(head.path, head.turn), size=_PAGE):
         details = (read_record(entry.value).detail for entry in entries)
         last = max([last, *(read_detail(detail).at for detail in details if detail)])
     return last
@@ -213,6 +210,8 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         arguments=await payloads.keep(head.arguments),
         digest=head.digest,
         created=now,
+        timeout_s=head.timeout_s,
+        deadline=head.timeout_s and await runs.clock.after(head.timeout_s),
         began=head.began,  # What `now()` returned before the first step.
         patches=head.patches,
         queue=head.queue,

@@ -9,8 +9,11 @@ Each run has a head. An index entry says where the run is:
     parked/<run>         it waits for a person
     ended/<status>/<time>/<run>   it has ended; the latest one comes first
 
-Another one stands for each attribute, `by/<name>/<value>/<run>`, and one for the place that a run has in a
-queue, `place/<queue>/<key>/<run>`.
+Further entries come and go with the head:
+
+    by/<name>/<value>/<run>     it has this attribute
+    place/<queue>/<key>/<run>   it has a place in a queue
+    due/<time>/timeout/<run>    it times out then
 """
 
 from __future__ import annotations
@@ -116,9 +119,19 @@ class Keys:
             return f"{prefix}{head.due:017.6f}/{path}"
         return f"{self.ended(head.status)}{LATEST - head.ended:017.6f}/{path}"
 
+    def timeout(self, head: Head) -> str:
+        """Return the key that says when a run times out. It lies among those of the runs that are due."""
+        return f"{self.due}{min(head.deadline, LATEST - 1):017.6f}/timeout/{head.path}"
+
+    def is_timeout(self, index: str) -> bool:
+        """Return whether an index entry is one of `timeout`."""
+        return index.startswith(self.due) and index[len(self.due) :].count("/") > 2
+
     def indexes(self, head: Head) -> list[str]:
         """Return all keys that a run has beside its head."""
         indexes = [self.index(head), head.place] if head.place else [self.index(head)]
+        if head.can_time_out:
+            indexes.append(self.timeout(head))
         for name, value in head.attributes.items():
             indexes.append(self.attribute(name, value) + head.path)
         return indexes

@@ -11,9 +11,9 @@ import msgspec
 
 from ...errors import InvalidArgument
 from .queues import HIGHEST, Queue
-from .records import LATEST
+from .records import FOREVER_S, LATEST
 
-__all__ = ["OPTIONS", "Options"]
+__all__ = ["OPTIONS", "Options", "check_attributes"]
 
 _MAX_ATTRIBUTES = 10
 _MAX_NAME = 100
@@ -31,6 +31,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     attributes: Mapping[str, str] = {}
     debounce_s: float = 0.0
     longest_s: float = math.inf
+    timeout_s: float | None = None
 
     def __post_init__(self) -> None:
         at, queue = self.at, self.queue
@@ -56,8 +57,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
                 f"the queue {queue.name!r} has a limit for each key, and this run has none",
                 hint="start(..., key=customer)",
             )
+        if self.timeout_s is not None and not (_is_time(self.timeout_s) and 0 < self.timeout_s <= FOREVER_S):
+            raise InvalidArgument(f"timeout_s must be above 0 s and up to 100 years, not {self.timeout_s!r}")
         self._check_debouncing()
-        _check_attributes(self.attributes)
+        check_attributes(self.attributes)
 
     def _check_debouncing(self) -> None:
         wait_s, longest_s = self.debounce_s, self.longest_s
@@ -82,7 +85,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         return due
 
 
-OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__)
+OPTIONS: frozenset[str] = frozenset(Options.__struct_fields__) - {"timeout_s"}
 """Those that `Workflow.start` also takes among the arguments of the workflow."""
 
 
@@ -90,7 +93,7 @@ def _is_time(seconds: object) -> bool:
     return isinstance(seconds, int | float) and 0 <= seconds < math.inf
 
 
-def _check_attributes(attributes: Any) -> None:
+def check_attributes(attributes: Any) -> None:
     """Raise `InvalidArgument` unless attributes of a run can be parts of keys."""
     if not isinstance(attributes, Mapping) or len(attributes) > _MAX_ATTRIBUTES:
         raise InvalidArgument(f"a run has up to {_MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")

@@ -157,6 +157,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The causal context when it started, began its last turn, or ended."""
     due: float = 0.0
     """When it continues, while it is due."""
+    timeout_s: float = 0.0
+    """How long it may take, or 0."""
+    deadline: float = 0.0
+    """When that time is up, or 0."""
     ready: bool = False
     """Whether it is due now, whatever a node's clock says. `due` then only decides the order."""
     idle: bool = False
@@ -217,6 +221,11 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def has_ended(self) -> bool:
         """Whether nothing more will happen."""
         return self.status in _ENDED
+
+    @property
+    def can_time_out(self) -> bool:
+        """Whether it is cancelled at its deadline."""
+        return bool(self.deadline) and self.cause is None and not self.pivot and not self.has_ended
 
     @property
     def is_untouched(self) -> bool:

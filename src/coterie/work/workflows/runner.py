@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from ...errors import Conflict, CorruptData, CoterieError
+from ...errors import Conflict, CorruptData, CoterieError, NotFound
 from ...kernel import Runtime, Step, read_all
 from ...kernel.commits import erase, joined
 from ...kernel.telemetry import Counter, Meter
@@ -98,6 +98,8 @@ class Runner(Runs):
         return await super()._settled(path)
 
     def _announce(self, head: Head) -> None:
+        if head.can_time_out and head.timeout_s < POLL_S:
+            self._due.set()  # Its timer fires before the next poll.
         if head.queued:
             self._has_places.set()
         elif head.status is Status.DUE and head.due - self.clock.time() < POLL_S:
@@ -383,6 +385,10 @@ class Runner(Runs):
 
     async def _take_one(self, index: str) -> None:
         """Take the run that an index entry stands for, or let it wait for a place in its queue."""
+        if self.keys.is_timeout(index):
+            with suppress(NotFound):
+                await self.time_out(path_in_index(index))
+            return
         found = await self._find_free(index)
         if found is None:
             return
@@ -415,6 +421,9 @@ class Runner(Runs):
         head = read_head(entry.value)
         if head.has_ended:  # Its node has died while it deleted the journal.
             await self._finish(head, entry.version, index)
+            return None
+        if head.can_time_out and head.deadline <= await self.clock.now():
+            await self.time_out(path)  # Before it begins another step.
             return None
         return (head, entry.version) if self.keys.index(head) == index and await self._knows(head) else None
 

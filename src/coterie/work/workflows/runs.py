@@ -195,6 +195,7 @@ class Runs:
         """Return the head of a run that has yet to begin."""
         workflow, options, queue = start.workflow, start.options, start.options.queue
         payloads = self.payloads(path_of(workflow.name, id_))
+        timeout_s = options.timeout_s or 0.0
         return Head(
             workflow=workflow.name,
             patches=workflow.patches,
@@ -204,6 +205,8 @@ class Runs:
             digest=payloads.mark(start.digest),
             created=now,
             due=max(due, now),
+            timeout_s=timeout_s,
+            deadline=timeout_s and await self.clock.after(max(0.0, due - now) + timeout_s),
             ready=due <= now,
             idle=True,
             queue="" if queue is None else queue.name,
@@ -445,6 +448,18 @@ class Runs:
 
         return await self._hand_over(path, cancelled)
 
+    async def time_out(self, path: str) -> None:
+        """Cancel a run if its deadline has passed."""
+        now = await self.clock.now()
+
+        def timed_out(head: Head) -> Head | None:
+            if not head.can_time_out or now < head.deadline:
+                return None
+            error = DeadlineExceeded(f"the run {path} did not end within {head.timeout_s:g} s")
+            return msgspec.structs.replace(head, cause=Cause.of(to_failure(error)))
+
+        await self._hand_over(path, timed_out)
+
     async def resume(self, path: str) -> bool:
         """Continue a parked run, and return whether it was parked."""
         return await self._hand_over(path, lambda head: head if head.status is Status.PARKED else None)
@@ -455,6 +470,7 @@ class Runs:
         arguments = before.arguments
         if before.has_ended and pieces_of(arguments):  # They would vanish a week after its end.
             arguments = await payloads.keep(await payloads.read(arguments))
+        deadline = before.timeout_s and await self.clock.after(before.timeout_s)
 
         def again(head: Head) -> Head | None:
             if not head.has_ended or head.status is Status.DONE:
@@ -469,6 +485,7 @@ class Runs:
                 idle=True,
                 recorded=0,
                 unread={},
+                deadline=deadline,
                 turn=head.turn + 1,
                 arguments=arguments,
             )

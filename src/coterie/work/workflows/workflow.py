@@ -19,13 +19,14 @@ from ...kernel.tenancy import tenant_prefix
 from ...ports.context import CURRENT, current, load_session, note_failure
 from ...state.strong.draft import Chore, Draft
 from .definition import WorkflowDefinition
-from .history import fork, terminate
-from .options import OPTIONS, Options
+from .history import Filter, find_runs, fork, terminate
+from .options import OPTIONS, Options, check_attributes
 from .queries import Query
 from .queues import Queue
-from .records import Status, checked_id, path_of
+from .records import Head, Status, checked_id, path_of
 from .runs import Runs, Start
 from .signals import Message, Signal
+from .status import RunStatus
 from .steps import ContinueCall, Coro, ask, body_here, digest
 
 __all__ = ["Handle", "Starter", "Workflow"]
@@ -37,6 +38,7 @@ Ts = TypeVarTuple("Ts")
 
 _AT_ONCE = 100
 """How many runs `start_many` starts at the same time."""
+_MAX_FOUND = 10_000
 _MAX_STAGED_BYTES = 32_000
 """Larger arguments may need commits of their own, which a transaction that fails would leave behind."""
 
@@ -66,8 +68,9 @@ class Handle(Generic[R]):
     async def result(self) -> R:
         """Wait for the run to end, and return its result.
 
-        Raises the error that the run failed with, `Cancelled`, `Parked` if it needs a person, or `NotFound`.
-        If the caller is cancelled or its deadline passes, the run continues.
+        Raises the error that the run failed with, `Cancelled`, `DeadlineExceeded` if it has timed out,
+        `Parked` if it needs a person, or `NotFound`. If the caller is cancelled or its deadline passes, the
+        run continues.
         """
         runs = await self._runs()
         head = await runs.wait(self.path)
@@ -79,6 +82,10 @@ class Handle(Generic[R]):
         if head.cause is not None and head.has_ended:
             raise runs.errors.from_failure(head.cause.failure)
         raise Parked(f"the run {self.path} is parked: {head.error}", hint="fix the cause, then resume it")
+
+    async def status(self) -> RunStatus:
+        """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
+        return RunStatus.of(await (await self._runs()).read(self.path), self.id)
 
     async def cancel(self) -> None:
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone.
@@ -227,20 +234,22 @@ class Workflow(WorkflowDefinition[P, R]):
         attributes: Mapping[str, str] = {},
         debounce_s: float = 0.0,
         longest_s: float = math.inf,
+        timeout_s: float | None = None,
     ) -> Starter[P, R]:
         """Say how to start a run: `await checkout.options(id=order.id).start(order)`.
 
         There is one run per `id`. If it already exists, you get its handle, or `KeyReused` if its arguments
         differ. The id is free again once the run has been deleted, by default a week after it ends.
 
-        The run begins now, in `after_s` seconds, or `at` a given time.
+        The run begins now, in `after_s` seconds, or `at` a given time. If it has not ended `timeout_s` after
+        that, it is cancelled and undone, wherever it waits, and `result()` raises `DeadlineExceeded`. After
+        its pivot, a run no longer times out.
 
         With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
         Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and keys take
         turns.
 
-        `attributes`, such as `{"customer": "ada"}`, make the run searchable: `coterie workflows shop:app
-        --with customer=ada`.
+        `attributes`, such as `{"customer": "ada"}`, make the run searchable: see `find`.
 
         With `debounce_s`, the run begins once nobody has started the same `id` for that long, or at the
         latest `longest_s` after the first start. It gets the arguments of the last start. A start after it
@@ -256,6 +265,7 @@ class Workflow(WorkflowDefinition[P, R]):
             attributes=attributes,
             debounce_s=debounce_s,
             longest_s=longest_s,
+            timeout_s=timeout_s,
         )
         return Starter(self, options)
 
@@ -339,6 +349,30 @@ class Workflow(WorkflowDefinition[P, R]):
     def handle(self, id: str) -> Handle[R]:  # noqa: A002
         """Return the handle of an existing run."""
         return Handle(self, id)
+
+    async def find(
+        self, *statuses: Status | str, attributes: Mapping[str, str] = {}, limit: int = 100
+    ) -> list[RunStatus]:
+        """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`.
+
+        They have one of the `statuses`, by default any, and all of the `attributes`. Without attributes, the
+        runs come by status, and of those that have ended the latest first. The caller sees only the runs
+        whose handles it may use.
+        """
+        if unknown := [each for each in statuses if each not in tuple(Status)]:
+            raise InvalidArgument(f"{unknown[0]!r} is no status", hint=f"there are: {', '.join(Status)}")
+        if type(limit) is not int or not 1 <= limit <= _MAX_FOUND:
+            raise InvalidArgument(f"limit must be between 1 and {_MAX_FOUND:,}, not {limit!r}")
+        check_attributes(attributes)
+        runs, prefix = self.runs(), self.id_prefix()
+
+        def may(head: Head) -> bool:
+            return head.id.startswith(prefix) and runs.may_access(self.name, head.id[len(prefix) :], head)
+
+        chosen = tuple(map(Status, statuses or Status))
+        wanted = Filter(statuses=chosen, workflow=self.base, attributes=attributes)
+        heads = await find_runs(runs, wanted, limit=limit, may=may)
+        return [RunStatus.of(head, head.id[len(prefix) :]) for head in heads]
 
     def to_start(
         self,
