@@ -25,10 +25,10 @@ class Message(msgspec.Struct, frozen=True):
 
     name: str
     value: bytes
-    id: str = ""
+    digest: bytes
+    """Of the value."""
+    id: str
     """If it has one, the run receives it once, however often it is sent."""
-    digest: bytes = b""
-    """Of the value, if it has an id."""
 
 
 class Signal(Generic[R]):
@@ -61,7 +61,5 @@ class Signal(Generic[R]):
             )
         if self._validate is not None and self._validate(value) is False:
             raise InvalidArgument(f"the validator of {self.name!r} refuses this value")
-        if id_ == "":
-            return Message(self.name, encoded)
         digest = hashlib.blake2b(canonical(value), digest_size=8).digest()
-        return Message(self.name, encoded, checked_id("a signal", id_), digest)
+        return Message(self.name, encoded, digest, id_ if id_ == "" else checked_id("a signal", id_))
