@@ -22,6 +22,7 @@ from .errors import (
     Conflict,
     CoterieError,
     DeadlineExceeded,
+    Diverged,
     Fenced,
     HeuristicOutcome,
     InvalidArgument,
@@ -38,6 +39,7 @@ from .errors import (
     Unavailable,
 )
 from .events import Event, Sliding, Topic, Tumbling
+from .kernel.executions import once
 from .kernel.rules import ANYONE, MEMBERS, Question, Role, acting_as, allow, principal
 from .kernel.secrets import Secret
 from .kernel.sessions.session import Session
@@ -94,6 +96,7 @@ __all__ = [
     "Counter",
     "Database",
     "DeadlineExceeded",
+    "Diverged",
     "EncryptionKeys",
     "Event",
     "Fenced",
@@ -155,6 +158,7 @@ __all__ = [
     "idempotent",
     "limit",
     "now",
+    "once",
     "patched",
     "policy",
     "principal",

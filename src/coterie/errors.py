@@ -41,6 +41,7 @@ __all__ = [
     "TooLarge",
     "Unavailable",
     "Unsupported",
+    "error_of_code",
     "most_similar",
     "outcome_of",
 ]
@@ -95,6 +96,12 @@ class CoterieError(Exception):
 
 def _rebuild(cls: type[CoterieError], message: str, hint: str | None, outcome: Outcome) -> CoterieError:
     return cls(message, hint=hint, outcome=outcome)
+
+
+def error_of_code(code: str) -> type[CoterieError]:
+    """Return the error in this module that has this `code`, or `CoterieError`."""
+    known = (each for each in globals().values() if isinstance(each, type) and issubclass(each, CoterieError))
+    return next((each for each in known if each.code == code), CoterieError)
 
 
 def outcome_of(error: BaseException) -> Outcome:
@@ -153,7 +160,7 @@ class CallCycle(Conflict):
 
 
 class Diverged(CoterieError):
-    """Code that runs again for the same key or tick does not do what it did the first time."""
+    """Code that runs again does not do what it did before, so it was stopped before its next effect."""
 
     code = "diverged"
 
@@ -165,7 +172,7 @@ class Cancelled(CoterieError):
 
 
 class Parked(CoterieError):
-    """The workflow cannot continue by itself: somebody has to look at it, and resume or cancel it."""
+    """The work cannot continue by itself: somebody has to look at it, and resume or cancel it."""
 
     code = "parked"
 

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 
 from coterie.calls.services import Replies
-from coterie.kernel import Execution, Journal, StoreLease
+from coterie.kernel import Journal, StoreLease
+from coterie.kernel.executions import Intent
+from coterie.kernel.executions.pages import Pages
 from coterie.kernel.partitions.groups import Ownership
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Commit
 from coterie.work.actors.activation import Activation
-from coterie.work.actors.turns import Turn
 from coterie.work.schedules import schedule
 
 from .switches import safeguard
@@ -26,9 +27,20 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
     async def nothing(_: Journal) -> dict[str, Any]:
         return {}
 
+    def only_the_owner(journal: Journal, *_: object) -> Commit:
+        return Commit(checks=journal.owner.checks, fences=journal.owner.fences)
+
+    load = Pages.load
+
+    async def load_no_records(pages: Pages) -> None:
+        await load(pages)
+        pages.records.clear()
+        pages._stored = 0
+
     patch.setattr(Journal, "read", nothing)
     patch.setattr(Journal, "records", property(lambda _: {}))
-    patch.setattr(Journal, "conditions", lambda journal, _key: journal.owner)
+    patch.setattr(Journal, "conditions", only_the_owner)
+    patch.setattr(Pages, "load", load_no_records)
 
 
 @safeguard("replies")
@@ -47,8 +59,8 @@ def forget_replies(patch: pytest.MonkeyPatch) -> None:
 def make_up_new_keys(patch: pytest.MonkeyPatch) -> None:
     """The calls of a repeated execution have other idempotency keys than the first time."""
     numbers = count()
-    for execution in (Execution, Turn):
-        patch.setattr(execution, "key", lambda *_: f"new-{next(numbers)}")
+    patch.setattr(Intent, "key", property(lambda _: f"new-{next(numbers)}"))
+    patch.setattr(Intent, "caller", None)
 
 
 @safeguard("lease expiry")

@@ -16,6 +16,7 @@ from ..errors import InvalidConfiguration, Unsupported
 from ..kernel import Block, Runtime
 from ..kernel.clock import ClusterClock
 from ..kernel.declarations import Startable
+from ..kernel.executions import OUTAGES
 from ..kernel.telemetry import Family, gauge
 from ..ports.background import Background
 from ..ports.context import current
@@ -165,6 +166,9 @@ def _at_most_once(job: Job) -> Job:
 
     async def run(tick: Tick) -> object:
         current().execution = None
-        return await job.run(tick)
+        try:
+            return await job.run(tick)
+        except OUTAGES as error:
+            raise RuntimeError(f"an edge node does not repeat a tick: {error}") from error
 
     return Job(job.name, run, job.schedule, msgspec.structs.replace(job.policy, tries=1, crashed="leave"))

@@ -1,8 +1,8 @@
 """`Checkpoint`: what the Store knows of a group's progress in one partition.
 
 The cursor is written about once a second. In between, each commit of a handler adds a record to a journal:
-`<offset>` says that events are done, and `<offset>/<step>` that a handler has made one of its own writes.
-A record is deleted once the cursor covers its events.
+`<offset>` says that events are done, and below `<offset>/` are the pages of its handler's execution.
+They are deleted once the cursor covers the event, unless it has become a dead letter.
 """
 
 from __future__ import annotations
@@ -10,36 +10,38 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from ..errors import Conflict, Fenced
-from ..kernel import Execution, Journal, Owner, Runtime, Step, StepRecord, read_all
+from ..errors import Outcome, outcome_of
+from ..kernel import Execution, Journal, Owner, Runtime, Step, StepRecord
+from ..kernel.executions import OUTAGES, SUSPECT, FinalStep, outage_pause_s, patiently
 from ..kernel.partitions.groups import Ownership
 from ..ports.log import Stored
 from ..ports.store import Commit, Put
-from .events import encode
+from .events import encode, journal_of
 from .keys import Keys
-from .outages import OUTAGES, outage_pause_s
 from .positions import start_of
-from .progress import Cursor, Progress, read_cursor
+from .progress import MAX_EVENTS, Cursor, Progress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .topic import Subscription
 
-__all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
+__all__ = ["PARKED", "Checkpoint", "EventExecution", "done_step", "open_journal"]
 
 _log = logging.getLogger("coterie.topics")
+
+PARKED = "parked"
+"""The entry among the pages of an event which says that its dead letter needs them."""
 
 
 def open_journal(runtime: Runtime, prefix: str, owner: Owner) -> Journal:
     """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
-
-    async def no_lease() -> int:
-        return 0
-
-    return Journal(runtime.ports.store, prefix, owner=owner, lease=no_lease, payloads=runtime.results)
+    return Journal(runtime.ports.store, prefix, owner=owner, payloads=runtime.results)
 
 
 def _key(journal: Journal, events: Sequence[Stored]) -> str:
@@ -47,10 +49,10 @@ def _key(journal: Journal, events: Sequence[Stored]) -> str:
     return f"{journal.prefix}{events[-1].offset:016}"
 
 
-def done_step(journal: Journal, events: Sequence[Stored]) -> Step:
+def done_step(journal: Journal, events: Sequence[Stored]) -> FinalStep:
     """Return the step whose commit says that `events` are done."""
     offsets = encode([each.offset for each in events]) if len(events) > 1 else b""
-    return Step(journal, _key(journal, events), StepRecord("event", b"", offsets))
+    return FinalStep(journal, _key(journal, events), StepRecord("event", b"", offsets))
 
 
 class EventExecution(msgspec.Struct, gc=False):
@@ -59,25 +61,28 @@ class EventExecution(msgspec.Struct, gc=False):
     journal: Journal
     events: Sequence[Stored]
     commits: bool = False
-    """Whether the first step is the handler's transaction, which ends the events."""
-    _built: Execution | None = None
+    """Whether the only step is the handler's transaction, which ends the events."""
+    repeatable: bool = False
+    built: Execution | None = None
 
-    async def step(self, name: str) -> Step:
-        """Return the next step."""
-        return await self._build().step(name)
+    def scope(self) -> Execution | Step | None:
+        """Return what records the next step."""
+        return done_step(self.journal, self.events) if self.commits else self.open().scope()
 
-    def key(self, target: str) -> str:
-        """Return the idempotency key for the next call to `target`."""
-        return self._build().key(target)
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Note that the handler has created a task."""
+        self.open().forked(task)
 
-    def _build(self) -> Execution:
-        if self._built is None:
+    def open(self, *, new: bool = True) -> Execution:
+        """Return the execution. Unless it is `new`, call this before the handler runs."""
+        if self.built is None:
             journal, events = self.journal, self.events
-            prefix = f"{_key(journal, events)}/"
+            prefix = f"{journal.prefix}{journal_of(events[0]):016}/"
             if len(events) > 1:  # Another batch may end with the same event, and must not get these results.
-                prefix += hashlib.blake2b(encode([each.offset for each in events]), digest_size=8).hexdigest()
-            self._built = Execution(journal, prefix, done_step(journal, events) if self.commits else None)
-        return self._built
+                digest = hashlib.blake2b(encode([each.offset for each in events]), digest_size=8)
+                prefix = f"{_key(journal, events)}/{digest.hexdigest()}/"
+            self.built = Execution(journal, prefix, new=new, repeatable=self.repeatable)
+        return self.built
 
 
 class Checkpoint:
@@ -92,9 +97,18 @@ class Checkpoint:
         self._key = keys.cursor(subscription.name, owner.partition)
         self._saved: Cursor | None = None
         self._saving = asyncio.Lock()
+        self._random = runtime.ports.entropy.random
+        self._deaths = (0, 0)
+        self._kept_for: dict[int, float] = {}
+        """For the journal of each dead letter: the offset of the event that replays it, or infinity."""
+        self.suspects_below: int = 0
+        """One of the events below this offset may be what has killed the last owners."""
 
-    async def load(self, publisher: Publisher) -> tuple[Progress, list[int]]:
-        """Return the group's progress, and the offsets of the open events that must be added to it."""
+    async def load(self, publisher: Publisher, *, first: bool) -> tuple[Progress, list[int]]:
+        """Return the group's progress, and the offsets of the open events that must be added to it.
+
+        `first` says that this owner has not loaded it before.
+        """
         subscription, where = self._subscription, (publisher.name, self._owner.partition)
         entry = await self._store.get(self._key)
         if entry is None:  # Decided once: "latest" would skip events if each owner asked again.
@@ -113,23 +127,39 @@ class Checkpoint:
             )  # fmt: skip
             cursor = await forget_lost(self.journal, self._owner, cursor, end)
             handled = await self._handled()
+        if entry is not None and cursor.committed < end:
+            deaths, at = cursor.deaths
+            self._deaths = (first + (deaths if at == cursor.committed else 0), cursor.committed)
+            self.suspects_below = min(end, cursor.position + MAX_EVENTS) if self._deaths[0] >= SUSPECT else 0
         await self._write(cursor)
         progress = Progress(cursor, subscription.group, handled, order=subscription.order)
+        pages = [key for key in self.journal.keys if "/" in key[len(self.journal.prefix) :]]
+        self._kept_for = {self._offset(key): math.inf for key in pages if key.endswith(f"/{PARKED}")}
+        progress.begun = set(map(self._offset, pages)) - self._kept_for.keys()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
         return progress, [offset for offset in cursor.open if offset not in handled]
 
     async def _handled(self) -> set[int]:
         """Return the offsets that the journal says are done."""
-        records, start = await self.journal.read(), len(self.journal.prefix)
-        done = (offsets_of(key, record) for key, (record, _) in records.items() if "/" not in key[start:])
+        done = (offsets_of(key, record) for key, (record, _) in (await self.journal.read()).items())
         return {offset for offsets in done for offset in offsets}
 
     def _offset(self, key: str) -> int:
         return int(key[len(self.journal.prefix) :].partition("/")[0])
 
-    async def save(self, progress: Progress) -> None:
-        """Write the cursor, and then delete the records that it covers."""
+    def resume(self, event: Stored) -> None:
+        """Note that `event` is being handled.
+
+        If it replays a dead letter, that one's journal ends with it.
+        """
+        if journal_of(event) in self._kept_for:
+            self._kept_for[journal_of(event)] = event.offset
+
+    async def save(self, progress: Progress, *, last: bool = False) -> None:
+        """Write the cursor, and then delete the records that it covers. `last` says that the owner leaves."""
         async with self._saving:
+            if last:
+                self._deaths = (0, 0)
             cursor = progress.cursor()
             covered = self._covered(cursor, progress.begun_below)
             await self._write(cursor)
@@ -147,22 +177,27 @@ class Checkpoint:
         return sorted(
             key
             for key in self.journal.keys
-            if (offset := self._offset(key)) < cursor.position
+            if (offset := self._kept_for.get(self._offset(key), self._offset(key))) < cursor.position
             and offset not in still_open
             and offset not in parked
         )
 
     async def _write(self, cursor: Cursor) -> None:
-        if cursor != self._saved:
+        if (cursor := replace(cursor, deaths=self._deaths)) != self._saved:
             await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._saved = cursor
 
-    async def commit_done(self, event: Stored, put: Put) -> None:
+    async def commit_done(self, event: Stored, put: Put, *, keeps_journal: bool) -> None:
         """Commit `put`, and with it that `event` is done: exactly once, however long an outage lasts."""
+        puts: tuple[Put, ...] = (put,)
         outages = 0
+        if keeps_journal:
+            self._kept_for[journal_of(event)] = math.inf
+            key = f"{self.journal.prefix}{journal_of(event):016}/{PARKED}"
+            puts = (put, await self.journal.put(key, StepRecord(PARKED)))
         while True:
             try:
-                await self._owner.commit(await done_step(self.journal, (event,)).add_to(Commit((put,))))
+                await self._owner.commit(await done_step(self.journal, (event,)).add_to(Commit(puts)))
                 return
             except OUTAGES as error:
                 if await self.resolve((event,), error):
@@ -180,24 +215,14 @@ class Checkpoint:
         If it has not, it never will. This waits for as long as the Store is away, and may raise `Replaced`.
         """
         key = _key(self.journal, events)
-        written = {each for each in self.journal.keys if each.startswith(key)}
-        outages = 0
-        while written:
-            try:
-                if type(error) in {Conflict, Fenced}:  # It was refused, perhaps for its generation.
-                    await self._owner.verify()
-                elif not written <= await self._records(key):
-                    await self._owner.renew()
-                found = await self._records(key)
-            except OUTAGES:
-                outages += 1
-                await asyncio.sleep(outage_pause_s(outages))
-            else:
-                self.journal.keys -= written
-                self.journal.keys |= found
-                self.journal.forget()
-                return key in found
-        return False
 
-    async def _records(self, prefix: str) -> set[str]:
-        return {entry.key for entry in await read_all(self._store, prefix)}
+        async def has_committed() -> bool:
+            if outcome_of(error) is Outcome.NOT_APPLIED:  # It was refused, perhaps for its generation.
+                await self._owner.verify()
+            elif await self._store.get(key) is None:
+                await self._owner.renew()
+            return await self._store.get(key) is not None
+
+        if key in self.journal.keys and not await patiently(has_committed, self._random):
+            self.journal.keys.discard(key)
+        return key in self.journal.keys

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -17,18 +18,18 @@ from operator import attrgetter
 from typing import NoReturn
 
 import msgspec
+from msgspec.structs import astuple
 
-from ..errors import Conflict, CoterieError, Fenced, Unavailable
+from ..errors import Conflict, Overloaded, Unavailable
 from ..kernel import Runtime
+from ..kernel.executions import OUTAGES, SUSPECT, Again, Failed, Tries, patiently
 from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
-from ..ports.log import Stored
 from .checkpoints import Checkpoint, EventExecution
 from .delegation import delegate
 from .fetching import Fetcher
-from .handling import Handler
-from .outages import OUTAGES, outage_pause_s
+from .handling import Handler, Undecodable
 from .progress import Lane, Progress
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits
@@ -45,6 +46,8 @@ _TURN_S = 0.005
 """After so long, workers give the event loop a turn: it has to renew the node's lease, too."""
 _CANCEL_S = 0.25
 """How long a cancelled handler is waited for. One that lives longer cannot commit any more."""
+_HOLD_S = 300.0
+"""How long an event waits that has diverged or killed its nodes, if it cannot become a dead letter."""
 _HERE = ""
 """In place of an assistant's address: this node."""
 
@@ -58,7 +61,7 @@ class Consumer:
         self._handler = handler
         self._publisher = publisher
         self._dispatcher: _Dispatcher | None = None
-        self._finishing = False
+        self._finishing = self._has_loaded = False
 
     @property
     def progress(self) -> Progress | None:
@@ -69,7 +72,8 @@ class Consumer:
         """Handle events until cancelled. After an error, the next call starts from what the Store has."""
         await self._owner.settle()
         checkpoint = Checkpoint(self._runtime, self._owner, self._handler.subscription)
-        progress, still_open = await checkpoint.load(self._publisher)
+        progress, still_open = await checkpoint.load(self._publisher, first=not self._has_loaded)
+        self._has_loaded = True
         dispatcher = _Dispatcher(
             self._runtime,
             self._owner,
@@ -101,11 +105,18 @@ class _Worker(msgspec.Struct, eq=False):
     """While the handler runs: the lane of its event, or the first lane of its batch."""
     batch: Mapping[Lane, int] | None = None
     """How many events of each lane the batch has."""
-    events: Sequence[Stored] = ()
-    generation: int = 0
+    scope: EventExecution | None = None
     began: float = 0.0
     interrupted: Exception | None = None
     """Why the handler was cancelled."""
+
+
+class _Refused(Exception):
+    """The supervisor does not let the handler run."""
+
+    def __init__(self, verdict: Again | Failed) -> None:
+        super().__init__()
+        self.verdict = verdict
 
 
 class _Dispatcher:
@@ -128,6 +139,8 @@ class _Dispatcher:
         self._owner = owner
         self._handler = handler
         self._channels = runtime.channels
+        self._supervisor = runtime.supervisor
+        self._random = runtime.ports.entropy.random
         self._subscription = subscription
         self._checkpoint = checkpoint
         self._commits = subscription.transaction is not None
@@ -182,7 +195,7 @@ class _Dispatcher:
                     await self._shared.flushed()
         await self._cancel_workers()
         if not self._ended.done():
-            await self._checkpoint.save(self.progress)
+            await self._checkpoint.save(self.progress, last=True)
 
     async def _cancel_workers(self) -> None:
         tasks = tuple(self._workers.values())
@@ -254,7 +267,7 @@ class _Dispatcher:
             self._slots[worker.address] -= 1
             self._dispatch()
 
-    async def _attempt(self, worker: _Worker) -> Exception | None:
+    async def _attempt(self, worker: _Worker) -> BaseException | None:
         """Let a worker call the handler, and return the handler's error if there is one."""
         try:
             if self._subscription.batches or worker.address:
@@ -268,7 +281,9 @@ class _Dispatcher:
             failure = worker.interrupted or RuntimeError("the handler has raised CancelledError")
             failure.__cause__ = cancelled  # Its traceback shows where the handler was.
             return failure
-        except Exception as error:  # noqa: BLE001 - the program's own code runs here
+        except (GeneratorExit, KeyboardInterrupt):
+            raise
+        except BaseException as error:  # noqa: BLE001 - the program's own code runs here
             return error
         return None
 
@@ -277,22 +292,32 @@ class _Dispatcher:
         progress, owner, shared, journal = self.progress, self._owner, self._shared, self._checkpoint.journal
         call, time, handled = self._handler.call, self._loop.time, 0
         ended, monotonic = self._handler.meter.ended, self._monotonic
-        began = monotonic()
+        began, suspects_below = monotonic(), self._checkpoint.suspects_below
         try:
             while progress.ready and not (self.finishing or worker.interrupted or (shared and shared.closed)):
-                worker.began, worker.generation = time(), owner.version
+                worker.began = time()
                 if worker.began > self._turn_ends:
                     if self._turn_ends:
                         return
                     self._turn_ends = worker.began + _TURN_S
                 lane = worker.lane = progress.ready.popleft()
-                events = worker.events = (lane.events[lane.staged],)
-                if shared is not None and shared.accepts(lane):
-                    await shared.call(owner.partition, lane)
+                event = lane.events[lane.staged]
+                scope = worker.scope = EventExecution(
+                    journal, (event,), self._commits, self._subscription.repeatable
+                )
+                has_past = event.offset < suspects_below or event.offset in progress.begun
+                if shared is not None and not has_past and shared.accepts(lane):
+                    await shared.call(owner.partition, lane, scope)
+                elif lane.staged:
+                    lane.alone = lane.alone or 1
+                    raise Rerun("the handler runs once the earlier events of its key have committed")
                 else:
-                    await call(
-                        owner.partition, EventExecution(journal, events, self._commits), lane.failures + 1
-                    )
+                    if has_past:
+                        await self._resume(worker, lane, scope)
+                    else:
+                        await call(owner.partition, scope, 1)
+                        if scope.built is not None:
+                            await scope.built.end()
                     progress.done(lane)
                     handled += 1
                     if shared is not None:
@@ -308,27 +333,44 @@ class _Dispatcher:
 
     async def _handle_once(self, worker: _Worker) -> None:
         """Handle one batch, or let an assistant handle one event."""
-        progress, owner = self.progress, self._owner
+        progress = self.progress
         if progress.ready and not progress.ready[0].alone:
             await self._linger()
         if not self._has_work():
             return
-        batch = worker.batch = progress.take_batch(self._subscription.most)
+        suspects = progress.ready[0].events[0].offset < self._checkpoint.suspects_below
+        batch = worker.batch = progress.take_batch(1 if suspects else self._subscription.most)
         lane = worker.lane = next(iter(batch))
-        events = worker.events = [event for each, count in batch.items() for event in each.events[:count]]
+        events = [event for each, count in batch.items() for event in each.events[:count]]
         events.sort(key=attrgetter("offset"))
-        worker.began, worker.generation = self._loop.time(), owner.version
-        began = self._monotonic()
+        journal, repeatable = self._checkpoint.journal, self._subscription.repeatable
+        scope = worker.scope = EventExecution(journal, events, self._commits, repeatable)
+        worker.began, began = self._loop.time(), self._monotonic()
         try:
-            if worker.address:
-                channel = self._channels[worker.address]
-                await delegate(channel, owner, self._checkpoint, events, lane.failures + 1)
-            else:
-                execution = EventExecution(self._checkpoint.journal, events, self._commits)
-                await self._handler.call(owner.partition, execution, lane.failures + 1)
+            await self._resume(worker, lane, scope)
         finally:
             self._handler.meter.ended(self._monotonic() - began)
         self._done(batch)
+
+    async def _resume(self, worker: _Worker, lane: Lane, scope: EventExecution) -> None:
+        """Call the handler for events that may have been begun before, unless the supervisor refuses."""
+        owner, checkpoint, last = self._owner, self._checkpoint, scope.events[-1]
+        deaths = SUSPECT if last.offset < checkpoint.suspects_below else 0
+        new = not deaths and last.offset not in self.progress.begun
+        execution = scope.open(new=new)
+        checkpoint.resume(last)
+        worker.began = math.inf  # Its time does not run while it waits for other suspects.
+        async with self._supervisor.admit(
+            execution, self._subscription.retry, after=lane.after, deaths=deaths
+        ) as verdict:
+            worker.began, attempt = self._loop.time(), execution.pages.tries.failures + 1
+            if verdict is not None:
+                raise _Refused(verdict)
+            if not worker.address:
+                await execution.run(partial(self._handler.call, owner.partition, scope, attempt))
+                return
+            execution.has_written = execution.in_doubt = True  # For all that this node knows.
+            await delegate(self._channels[worker.address], owner, checkpoint, scope.events, attempt, new=new)
 
     async def _linger(self) -> None:
         """Wait until a batch is full, for up to `within_s`."""
@@ -349,61 +391,97 @@ class _Dispatcher:
 
     # Failures.
 
-    async def _recover(self, worker: _Worker, error: Exception) -> None:
+    async def _recover(self, worker: _Worker, error: BaseException) -> None:
         """Decide what becomes of the events whose handler has raised `error`."""
-        lane, worker.lane = worker.lane, None
-        if lane is None:
+        lane, scope, worker.lane = worker.lane, worker.scope, None
+        if lane is None or scope is None:
             raise error
-        lanes, events, rerun = worker.batch or {lane: 1}, worker.events, isinstance(error, Rerun)
+        lanes, events, rerun = worker.batch or {lane: 1}, scope.events, isinstance(error, Rerun)
         if self._shared is not None and not rerun:
             await self._shared.flushed()
             rerun = lane.events[0] is not events[0]  # An earlier event of the key has not committed.
         if await self._checkpoint.resolve(events, error):
             self._done(lanes)
-        elif rerun or (isinstance(error, Fenced) and worker.generation != self._owner.version):
+            return
+        if rerun:
             self._release(lanes)
-        elif isinstance(error, OUTAGES) or (type(error) is Conflict and self._subscription.gives == "events"):
-            self._wait_out(worker.address, lanes, error)  # A view must not lose an event to contention.
+            return
+        self.progress.begun.add(events[-1].offset)
+        verdict = error.verdict if isinstance(error, _Refused) else await self._judge(lane, scope, error)
+        if isinstance(verdict, Again) and (verdict.tries.outages or len(events) == 1):
+            self._retry(worker.address, lanes, verdict)
         elif len(events) > 1:
             text = "%s: a batch failed; retrying each event alone: %r"
             _log.warning(text, self._subscription.name, error, exc_info=unexpected(error))
             for each, count in lanes.items():
                 each.alone = count
             self._release(lanes)
-        else:
-            await self._retry_or_give_up(lane, error)
+        elif isinstance(verdict, Failed):
+            await self._give_up(lane, verdict, has_effects=scope.open().has_effects)
 
-    def _wait_out(self, address: str, lanes: Mapping[Lane, int], outage: Exception) -> None:
-        """Retry after a pause. Meanwhile the events keep their slot, so that an outage slows the consumer."""
+    async def _judge(self, lane: Lane, scope: EventExecution, error: BaseException) -> Again | Failed:
+        if type(error) is Conflict and self._subscription.gives == "events":
+            error = Overloaded(error.message)  # A view must not lose an event to contention.
+        policy = self._subscription.retry
+        gives_up = self._subscription.dead_letter is not None
+        return await self._supervisor.judge(
+            scope.open(),
+            error,
+            policy,
+            after=lane.after,
+            is_final=lambda each: gives_up and isinstance(each, Undecodable),
+        )
+
+    def _retry(self, address: str, lanes: Mapping[Lane, int], verdict: Again) -> None:
+        """Retry after a pause.
+
+        In an outage the events keep their slot meanwhile, which slows the consumer.
+        """
+        lane, slots = next(iter(lanes)), bool(verdict.tries.outages)
 
         def retry() -> None:
-            self._slots[address] -= 1
+            self._slots[address] -= slots
             self._release(lanes)
 
-        lane = next(iter(lanes))
         self.progress.fail(lane)
-        lane.outages += 1
-        if self._slots.total() == len(self._workers):  # Otherwise an event that waits has said so.
-            _log.warning("%s waits for an outage to end: %r", self._subscription.name, outage)
-        self._slots[address] += 1
-        self._loop.call_later(outage_pause_s(lane.outages), retry)
+        lane.after, lane.failures = verdict, verdict.tries.failures
+        if slots and self._slots.total() == len(self._workers):  # Otherwise an event that waits has said so.
+            _log.warning("%s waits for an outage to end: %r", self._subscription.name, verdict.error)
+        elif not slots and verdict.error is not None:
+            self._handler.failed(self._owner.partition, lane.events[0], verdict)
+        self._slots[address] += slots
+        self._loop.call_later(verdict.pause_s, retry)
 
-    async def _retry_or_give_up(self, lane: Lane, error: Exception) -> None:
-        partition, event = self._owner.partition, lane.events[0]
-        self.progress.fail(lane)
-        lane.failures += 1
-        pause_s = self._handler.failed(partition, event, lane.failures, error)
-        if pause_s is not None:
-            self._loop.call_later(pause_s, self._release, (lane,))
+    async def _give_up(self, lane: Lane, verdict: Failed, *, has_effects: bool) -> None:
+        """Make a dead letter of an event. If the group has none, it holds up its key until it succeeds."""
+        event, (tries, error) = lane.events[0], astuple(verdict)
+        if self._subscription.dead_letter is None:
+            self._retry(_HERE, {lane: 1}, Again(_HOLD_S, Tries(max(1, tries.failures))))
+            _log.error(
+                "%s: the event at offset %d cannot be handled: %s",
+                self._subscription.name,
+                event.offset,
+                error,
+            )
             return
-        commit = partial(self._checkpoint.commit_done, event)
-        try:
-            await self._handler.give_up(partition, event, lane.failures, error, commit)
-        except CoterieError as refused:  # The dead letters have no room for it.
-            self._wait_out(_HERE, {lane: 1}, refused)
-        else:
-            self.progress.done(lane)
-            self.progress.release(lane)
+        self._handler.count("failed")
+        commit = partial(self._checkpoint.commit_done, event, keeps_journal=has_effects)
+        attempts = tries.failures + tries.deaths
+        await patiently(  # The dead letters may have no room for it.
+            partial(
+                self._handler.give_up,
+                self._owner.partition,
+                event,
+                attempts,
+                error,
+                commit,
+                has_journal=has_effects,
+            ),
+            self._random,
+        )
+        self.progress.fail(lane)
+        self.progress.done(lane)
+        self.progress.release(lane)
 
     def _release(self, lanes: Iterable[Lane]) -> None:
         for lane in lanes:

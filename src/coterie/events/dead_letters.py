@@ -13,9 +13,10 @@ import msgspec
 
 from ..errors import Conflict, TooLarge
 from ..kernel import Runtime, read_all
+from ..kernel.commits import erase
 from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
-from .events import ID, OMITTED, ONLY, header, number_of
+from .events import ID, JOURNAL, OMITTED, ONLY, header, number_of
 from .keys import Keys
 from .publishing import Publisher
 from .reading import Position
@@ -34,6 +35,8 @@ class DeadLetter(msgspec.Struct, frozen=True):
     id: str
     group: str
     stored: Stored
+    journal: str
+    """The offset under which the effects of its handler are recorded. Empty if it had none."""
     marker: str
     """The key that exists once the letter is resolved."""
 
@@ -59,7 +62,7 @@ class DeadLetters:
                 ours = facts.keys() >= _FAILURE and facts["topic"] == self._topic.name
                 if ours and marker not in resolved:
                     id_ = f"{facts['partition']}:{facts['offset']}"
-                    yield DeadLetter(id_, facts["group"], stored, marker)
+                    yield DeadLetter(id_, facts["group"], stored, facts.get(JOURNAL, ""), marker)
 
     async def replay(self, letter: DeadLetter) -> bool:
         """Publish the event again under its old id, for its group only. False if it is already resolved."""
@@ -69,15 +72,24 @@ class DeadLetters:
             raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
         own = record.headers[: max(at for at, (name, _) in enumerate(record.headers) if name == "topic")]
         id_ = dict(own).get(ID) or f"{self._topic.name}/{letter.id.replace(':', '/')}"
-        headers = (*(each for each in own if each[0] != ID), (ONLY, letter.group))
-        put, partition = publisher.stage(Record(record.value, record.key, headers), id_=id_)
+        headers = (
+            *(each for each in own if each[0] != ID),
+            (ONLY, f"{letter.group}@{letter.journal}".removesuffix("@")),
+        )
+        where = int(letter.id.partition(":")[0]) if letter.journal else None
+        put, partition = publisher.stage(Record(record.value, record.key, headers), id_=id_, partition=where)
         done = await self._resolve(letter, put)
         publisher.wake(partition)
         return done
 
     async def drop(self, letter: DeadLetter) -> bool:
         """Resolve a letter without handling it. False if it is already resolved."""
-        return await self._resolve(letter)
+        dropped = await self._resolve(letter)
+        if dropped and letter.journal:
+            unit, partition = f"{letter.group}/{self._topic.name}", int(letter.id.partition(":")[0])
+            prefix = f"{Keys(self._runtime.app.name).done(unit, partition)}{int(letter.journal):016}/"
+            await erase(self._store, [entry.key for entry in await read_all(self._store, prefix)])
+        return dropped
 
     async def prune(self) -> None:
         """Delete the markers of letters that retention has deleted."""

@@ -9,11 +9,13 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 
-from ..errors import Fenced, Outcome, Unavailable
+from ..errors import Diverged, Outcome, Unavailable
 from ..kernel import Runtime
+from ..kernel.executions import is_cancelled, is_outage
 from ..kernel.partitions.groups import Ownership
 from ..kernel.questions import Question
 from ..kernel.telemetry.logs import mark_logged, redact, unexpected
@@ -23,7 +25,6 @@ from ..ports.wire import Channel
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .handling import Handler, Undecodable
 from .keys import Keys
-from .outages import OUTAGES
 
 __all__ = ["assist", "delegate"]
 
@@ -41,6 +42,8 @@ class _Assignment(msgspec.Struct, frozen=True):
     partition: int
     events: Sequence[Stored]
     attempt: int
+    new: bool
+    """Whether the events certainly have no journal."""
     checks: tuple[Check, ...]
     fences: tuple[Fence, ...] = ()
 
@@ -55,7 +58,7 @@ class _Result(msgspec.Struct, frozen=True):
 
 
 _HANDLE = Question[_Assignment, _Result]("handle")
-_ERRORS = {"outage": Unavailable, "fenced": Fenced, "undecodable": Undecodable, "failed": AssistantError}
+_ERRORS = {"outage": Unavailable, "diverged": Diverged, "undecodable": Undecodable, "failed": AssistantError}
 
 
 def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
@@ -64,12 +67,19 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
 
     async def handle(assignment: _Assignment) -> _Result:
         journal = open_journal(runtime, keys.done(subscription.name, assignment.partition), assignment)
-        execution = EventExecution(journal, assignment.events, commits=subscription.transaction is not None)
+        scope = EventExecution(
+            journal, assignment.events, subscription.transaction is not None, subscription.repeatable
+        )
+        execution = scope.open(new=assignment.new)
         try:
-            await handler.call(assignment.partition, execution, assignment.attempt)
-        except Exception as error:  # noqa: BLE001 - the owner decides what becomes of the event
+            await execution.run(partial(handler.call, assignment.partition, scope, assignment.attempt))
+        except BaseException as raised:  # The owner decides what becomes of the event.
+            error = execution.cause_of(raised)
+            if is_cancelled():
+                raise
+            await execution.trim()
             kinds = (name for name, kind in _ERRORS.items() if isinstance(error, kind))
-            outcome = "outage" if isinstance(error, OUTAGES) else next(kinds, "failed")
+            outcome = "outage" if is_outage(error) else next(kinds, "failed")
             text = f"{type(error).__name__}: {error}"
             if outcome == "failed" and unexpected(error) is not None:
                 _log.warning("%s failed: %s", subscription.name, text, exc_info=error)
@@ -80,10 +90,16 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
 
 
 async def delegate(
-    channel: Channel, owner: Ownership, checkpoint: Checkpoint, events: Sequence[Stored], attempt: int
+    channel: Channel,
+    owner: Ownership,
+    checkpoint: Checkpoint,
+    events: Sequence[Stored],
+    attempt: int,
+    *,
+    new: bool,
 ) -> None:
     """Let the node at the end of `channel` handle events, and raise an error like that of its handler."""
-    assignment = _Assignment(owner.partition, events, attempt, owner.checks)
+    assignment = _Assignment(owner.partition, events, attempt, new, owner.checks)
     try:  # The consumer cancels this when the handler's time is up, or the assistant leaves the cluster.
         result = await _HANDLE.about(owner.unit).ask(channel, assignment, timeout_s=_MAX_TIMEOUT_S)
     except BaseException as error:

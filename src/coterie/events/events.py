@@ -13,11 +13,13 @@ from ..ports.external import ESCAPE, TOMBSTONE, as_bytes
 from ..ports.log import Record, Stored
 
 __all__ = [
+    "JOURNAL",
     "NUMBER",
     "ONLY",
     "Event",
     "encode",
     "event_of",
+    "journal_of",
     "number_of",
     "read_outgoing",
 ]
@@ -28,13 +30,17 @@ ID = "id"
 NUMBER = "number"
 """The header with the place of an event among those that came through the outbox. It may be written twice."""
 ONLY = "only"
-"""The header that names the one group that is to get an event again."""
+"""The header that names the one group that is to get an event again: `billing`.
+
+If the handler had effects the first time, the offset of their journal follows: `billing@17`."""
+JOURNAL = "coterie-journal"
+"""The header of a dead letter that says under which offset the effects of its handler are recorded."""
 OMITTED = "coterie-omitted"
 """The header of a dead letter that only says where its event is, because that is too large to copy."""
 SEEN = "coterie-seen"
 """The header with the causal context of the publisher."""
-RESERVED = frozenset({NUMBER, ONLY})
-"""The headers that make consumers skip a record. A program's own headers with these names are `escaped`."""
+RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
+"""The headers that steer consumers. A program's own headers with these names are `escaped`."""
 _HIDDEN = RESERVED | {TOMBSTONE[0], SEEN}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """Kafka's producers can set any timestamp, even one that `datetime` cannot hold."""
@@ -55,7 +61,7 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     partition: int
     offset: int
     attempt: int = 1
-    """How often this node has tried to handle it, with this time."""
+    """The number of this attempt to handle it. Outages do not count."""
     headers: Mapping[str, str] = {}
     """The headers as text. If a name is repeated, this has its last value."""
     raw_headers: tuple[tuple[str, bytes], ...] = ()
@@ -65,6 +71,15 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     def raw_key(self) -> bytes:
         """The key as the bytes that were published."""
         return as_bytes(self.key)
+
+
+def journal_of(event: Stored) -> int:
+    """Return the offset under which the effects of an event are recorded.
+
+    A replayed one has an earlier one.
+    """
+    _, at, offset = header(event.record, ONLY).partition("@")
+    return int(offset) if at and offset.isdigit() else event.offset
 
 
 read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in the outbox")

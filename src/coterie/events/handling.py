@@ -14,6 +14,7 @@ import msgspec
 
 from ..errors import InvalidArgument, Outcome, Unavailable
 from ..kernel import Operation, Runtime
+from ..kernel.executions import Again
 from ..kernel.membership import MembershipBlock
 from ..kernel.telemetry import Counter, Meter
 from ..kernel.telemetry.logs import redact, unexpected
@@ -23,7 +24,7 @@ from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.log import Record, Stored
 from ..ports.store import Put
 from .checkpoints import EventExecution
-from .events import OMITTED, RESERVED, SEEN, encode, event_of, header
+from .events import JOURNAL, OMITTED, RESERVED, SEEN, encode, event_of, header, journal_of
 from .topic import Subscription
 from .tracing import processing
 
@@ -134,19 +135,14 @@ class Handler:
                 return Unavailable(f"{reason}; {waits}", outcome=Outcome.NOT_APPLIED)
         return Undecodable(reason)
 
-    def failed(self, partition: int, event: Stored, attempt: int, error: BaseException) -> float | None:
-        """Note a failed attempt. Return the seconds until the next one, or None to give the event up."""
-        subscription, retry = self.subscription, self.subscription.retry
+    def failed(self, partition: int, event: Stored, verdict: Again) -> None:
+        """Note an attempt that has failed, and is repeated."""
         self.count("failed")
-        hopeless = attempt >= retry.attempts or isinstance(error, Undecodable)
-        if hopeless and subscription.dead_letter is not None:
-            return None
-        pause_s = retry.pause_s(attempt, self._random(), error)
         _log.warning(
             "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
-            subscription.name, attempt, event.offset, partition, pause_s, error, exc_info=unexpected(error),
+            self.subscription.name, verdict.tries.failures, event.offset, partition, verdict.pause_s,
+            verdict.error, exc_info=verdict.error and unexpected(verdict.error),
         )  # fmt: skip
-        return pause_s
 
     async def give_up(
         self,
@@ -155,6 +151,8 @@ class Handler:
         attempt: int,
         error: BaseException,
         commit: Callable[[Put], Awaitable[object]],
+        *,
+        has_journal: bool,
     ) -> None:
         """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
         subscription, record = self.subscription, event.record
@@ -167,8 +165,10 @@ class Handler:
             "error": redact(f"{type(error).__name__}: {error}")[:_MAX_ERROR],
             "trace": redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:],
         }
+        if has_journal:
+            facts[JOURNAL] = str(journal_of(event))
         kept = [each for each in record.headers if each[0] not in RESERVED]
-        assert subscription.dead_letter is not None  # noqa: S101 - or `failed` would not give up
+        assert subscription.dead_letter is not None  # noqa: S101 - the consumer has looked
         publisher = subscription.dead_letter.binding()
         letter = Record(record.value, record.key, (*kept, *facts.items()))
         if (size := len(encode(letter))) > _MAX_LETTER_BYTES:  # Only other programs write such events.

@@ -13,10 +13,11 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from ..kernel.executions import Again
 from ..ports.codec import record_decoder
 from ..ports.log import Segment, Stored
 from .appending import size_of
-from .events import ONLY, header, number_of
+from .events import ONLY, header, journal_of, number_of
 
 __all__ = ["Cursor", "Lane", "Parked", "Progress", "read_cursor"]
 
@@ -52,6 +53,8 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """The offset from which a replay was ordered, until a consumer has cleared the journal for it."""
     retrying: int = 0
     """How many unfinished events have failed, or wait behind one that has."""
+    deaths: tuple[int, int] = (0, 0)
+    """How many owners in a row have vanished while `committed` was the same, and what it was."""
 
     @property
     def committed(self) -> int:
@@ -85,8 +88,9 @@ class Lane(msgspec.Struct, eq=False, gc=False):
     alone: int = 0
     """How many of the first events must not share a batch or a commit with others."""
     failures: int = 0
-    outages: int = 0
-    """How many attempts at the first event have failed, and how many calls have met an outage."""
+    """How many attempts at the first event have failed."""
+    after: Again | None = None
+    """How the last attempt at it has ended."""
 
 
 class Progress:
@@ -106,6 +110,8 @@ class Progress:
         self.parked: dict[str, Parked] = dict(cursor.parked)
         self.begun_below: int = 0
         """No handler has seen a parked event at this offset or above."""
+        self.begun: set[int] = set()
+        """The offsets of the events whose executions may have a journal."""
         self._bytes = 0
         self._number = cursor.number
         self._lanes: dict[str | int, Lane] = {}
@@ -148,7 +154,9 @@ class Progress:
     def _screen(self, event: Stored, last: int) -> tuple[bool, int]:
         """Return whether an event is for this group and no duplicate, and the greatest outbox number."""
         number = number_of(event.record)
-        return not 0 < number <= last and header(event.record, ONLY) in self._groups, max(number, last)
+        return not 0 < number <= last and header(event.record, ONLY).partition("@")[0] in self._groups, max(
+            number, last
+        )
 
     def add(self, event: Stored) -> None:
         """Queue an event behind the others of its key, unless it was handled."""
@@ -156,6 +164,8 @@ class Progress:
             self._handled.remove(event.offset)
             return
         record = event.record
+        if record.headers and journal_of(event) != event.offset:
+            self.begun.add(event.offset)
         self.count += 1
         self._bytes += size_of(record)
         key = (self._by_key and record.key) or (-1 if self._one_lane else event.offset)
@@ -182,10 +192,13 @@ class Progress:
     def done(self, lane: Lane) -> None:
         """Note that the first event of a lane is done."""
         self.count -= 1
-        self._bytes -= size_of(lane.events.pop(0).record)
+        event = lane.events.pop(0)
+        self._bytes -= size_of(event.record)
+        if self.begun:
+            self.begun.discard(event.offset)
         if lane.alone:
             lane.alone -= 1
-            lane.failures = lane.outages = 0
+            lane.failures, lane.after = 0, None
         if self.stuck:
             self.stuck.pop(lane.key, None)
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
 
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
 from ..kernel import Operations, Retention, Runtime
+from ..kernel.executions import PLAIN, Step, begin_step
 from ..kernel.telemetry import Meter
 from ..ports import Entropy, Log, Store
 from ..ports.context import CURRENT
@@ -19,7 +21,7 @@ from ..ports.external import ExternalTopic
 from ..ports.log import Bounds, Record, validate_records
 from ..ports.store import ABSENT, Check, Commit, Put
 from ..ports.usage import Usage
-from ..state.strong.fencing import commit_fenced, commit_step
+from ..state.strong.fencing import commit_fenced
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
 from .definition import TopicDefinition
 from .events import with_header
@@ -133,16 +135,18 @@ class Publisher:
         self._turn = (self._turn + 1) % self._topic.partitions
         return self._turn
 
-    def publish(self, record: Record, id_: str = "", after_s: float = 0.0) -> Awaitable[object]:
-        """Store one event."""
+    def publish(
+        self, record: Record, id_: str = "", after_s: float = 0.0, known_as: object = None
+    ) -> Awaitable[object]:
+        """Store one event. An execution knows it by `known_as`, since a record may have times and ids."""
         call = CURRENT.get()
         if id_ or after_s or self._observed or call.execution is not None:
-            return self._publish((record,), id_, after_s)
+            return self._publish((record,), id_, after_s, known_as)
         call.acted = True
         return self._queue(record).stored()
 
-    async def publish_many(self, records: Iterable[Record]) -> None:
-        """Store events, a part at a time."""
+    async def publish_many(self, records: Iterable[Record], events: Iterator[object]) -> None:
+        """Store records, a part at a time. An execution knows them by their `events`."""
         if CURRENT.get().execution is None:
             parts = chunks(records, size_of, _MAX_CHUNK_BYTES)
         else:
@@ -150,26 +154,29 @@ class Publisher:
         published = False
         try:
             for part in parts:
-                await self._publish(part, "", 0.0)
+                await self._publish(part, "", 0.0, list(islice(events, len(part))))
                 published = True
         except CoterieError as error:
             error.outcome = Outcome.UNKNOWN if published else error.outcome
             raise
 
-    async def _publish(self, records: Sequence[Record], id_: str, after_s: float) -> None:
-        topic, call = self._topic, CURRENT.get()
-        with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
-            if id_:
-                await self.publish_once(records[0], id_=id_, after_s=after_s)
-            elif after_s or call.execution is not None:  # As a step, it happens once in an execution.
-                due = await self.outbox.due(after_s)
-                puts, partitions = zip(*[self.stage(record, due) for record in records], strict=True)
-                await commit_step(self._store, Commit(puts), f"publish {topic.name}")
-                for partition in set(partitions):
-                    self.wake(partition)
-            else:
-                call.acted = True
-                await self._append_all(records)
+    async def _publish(self, records: Sequence[Record], id_: str, after_s: float, known_as: object) -> None:
+        topic = self._topic
+        async with begin_step(f"publish {topic.name}", known_as, id_, after_s, keys=topic.encrypt) as step:
+            if step.record is not None:
+                return
+            with self.operations.begin("publish", topic.name, Publication(topic, records, id_, after_s)):
+                if id_:
+                    await self.publish_once(records[0], id_=id_, after_s=after_s, step=step)
+                elif after_s or step is not PLAIN:
+                    due = await self.outbox.due(after_s)
+                    puts, partitions = zip(*[self.stage(record, due) for record in records], strict=True)
+                    await step.commit(Commit(puts), partial(commit_fenced, self._store, fence=None))
+                    for partition in set(partitions):
+                        self.wake(partition)
+                else:
+                    CURRENT.get().acted = True
+                    await self._append_all(records)
 
     # Straight to the Log.
 
@@ -211,26 +218,31 @@ class Publisher:
 
     # Through the outbox.
 
-    def stage(self, event: Record, due: float | None = None, id_: str = "") -> tuple[Put, int]:
+    def stage(
+        self, event: Record, due: float | None = None, id_: str = "", partition: int | None = None
+    ) -> tuple[Put, int]:
         """Return the write that publishes an event, and its partition. `wake` that after the commit."""
         if self._mismatch:
             raise self._wrong_partitions(self._mismatch)
         # With room for the headers that it will get: a record that the Log refuses would block the relay.
         validate_records((with_header(event, id_, " " * 64),), self.log.guarantees)
-        partition = self.partition_of(event.key)
+        partition = self.partition_of(event.key) if partition is None else partition
         return self.outbox.put(partition, event, id_, due), partition
 
-    async def publish_once(self, event: Record, *, id_: str, after_s: float = 0.0) -> bool:
+    async def publish_once(
+        self, event: Record, *, id_: str, after_s: float = 0.0, step: Step = PLAIN
+    ) -> bool:
         """Publish an event; return false instead if one with this id was published within the last day."""
         put, partition = self.stage(event, await self.outbox.due(after_s), id_)
         known = self._keys.id(self._topic.name, id_)
         while True:
             commit = Commit((put, Put(known, b"", await self._ids.lease())), (), (Check(known, ABSENT),))
             try:
-                await commit_fenced(self._store, commit, None)
+                await step.commit(commit, partial(commit_fenced, self._store, fence=None))
             except LeaseLost:
                 self._ids.forget()
             except Conflict:
+                await step.saw(b"")
                 return False
             else:
                 self.wake(partition)

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, cast
 
 from ..errors import Conflict, LeaseLost, Unsupported
 from ..kernel import Retention, Runtime, read_all
+from ..kernel.executions import OUTAGES, outage_pause_s
 from ..kernel.partitions.groups import Ownership
 from ..ports import Durability, LogGuarantees, Scope
 from ..ports.external import ExternalTopic, as_text
@@ -27,7 +28,6 @@ from ..ports.store import ABSENT, Check, Commit, Put
 from .appending import MAX_APPEND_BYTES, chunks, size_of
 from .events import ID, encode, escaped, header
 from .keys import Keys
-from .outages import OUTAGES, outage_pause_s
 from .publishing import IDS_S, Publisher
 from .topic import Subscription, Topic
 

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ..errors import InvalidArgument
+from ..kernel.executions import OUTAGES
 from ..kernel.tenancy import tenant_prefix
 from ..ports.background import Background
 from ..ports.context import load_session
@@ -24,7 +25,6 @@ from ..ports.log import Log, Segment, Stored
 from .appending import size_of
 from .definition import TopicDefinition
 from .events import ONLY, SEEN, Event, event_of, header, number_of
-from .outages import OUTAGES
 from .positions import Start, start_of
 
 __all__ = ["Gap", "Position", "Reader", "Tail"]

@@ -10,6 +10,7 @@ from collections.abc import Collection
 import msgspec
 
 from ..kernel import Journal, StepRecord
+from ..kernel.commits import erase
 from ..kernel.partitions.groups import Ownership
 from ..ports.store import Commit, Put
 from .events import encode
@@ -19,7 +20,7 @@ __all__ = ["forget_lost", "offsets_of"]
 
 
 def offsets_of(key: str, record: StepRecord) -> Collection[int]:
-    """Return the events that a record is about. Its key has the offset of one, and perhaps a step."""
+    """Return the events that a record is about. Its key has the offset of one."""
     if record.detail:
         together: list[int] = msgspec.msgpack.decode(record.detail)
         return together
@@ -36,6 +37,8 @@ async def forget_lost(journal: Journal, owner: Ownership, cursor: Cursor, end: i
                 f"{journal.prefix}{max(kept, default=0):016}", encode(StepRecord("event", b"", encode(kept)))
             )
             await owner.commit(Commit((rest,) if kept else (), (key,)))
+    pages = (key for key in journal.keys if "/" in key[len(journal.prefix) :])
+    await erase(journal.store, sorted(key for key in pages if int(key.split("/")[6]) >= end), owner.checks)
     journal.keys.clear()
     journal.forget()
     return cursor.below(end)

@@ -14,12 +14,12 @@ from typing import NoReturn
 
 from ..errors import AlreadyExists, Conflict
 from ..kernel import Operation, Runtime
+from ..kernel.executions import OUTAGES, outage_pause_s
 from ..ports.background import backoff_s
 from ..ports.log import Stored
 from ..state.strong import GroupMember, NeedsOwnCommit, TransactionBinding, TransactionGroup
 from .checkpoints import Checkpoint, EventExecution, done_step
 from .handling import Handler
-from .outages import OUTAGES, outage_pause_s
 from .progress import Lane, Progress
 
 __all__ = ["Rerun", "SharedCommits"]
@@ -69,12 +69,11 @@ class SharedCommits:
             return False
         return not lane.alone
 
-    async def call(self, partition: int, lane: Lane) -> None:
+    async def call(self, partition: int, lane: Lane, execution: EventExecution) -> None:
         """Handle the next event of a lane, and stage it for the next commit. May raise `Rerun`."""
         handler, txn = self._handler, self.group.begin()
-        events = (lane.events[lane.staged],)
+        events = execution.events
         operation = handler.operation(partition, events, 1).__enter__() if handler.observed else None
-        execution = EventExecution(self._checkpoint.journal, events)
         try:
             try:
                 if (span := handler.start_span(partition, events, 1)) is None:

@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
+from itertools import tee
 from typing import (
     Any,
     Generic,
@@ -20,12 +21,15 @@ from typing import (
     overload,
 )
 
+from msgspec.structs import replace
+
 from ..calls.resilience import Retry
 from ..errors import (
     InvalidArgument,
     InvalidConfiguration,
 )
 from ..kernel import checked_function, checked_name
+from ..kernel.executions import RetryPolicy, recording
 from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
 from ..ports.annotations import signature_of
@@ -54,7 +58,6 @@ Gives: TypeAlias = Literal["value", "event", "batch", "events"]
 """What a handler gets: a value, an `Event`, a list of values, or `Event`s in the order of their partition."""
 
 _MAX_AT_ONCE = 1000
-_RETRY = Retry(attempts=5, base_s=0.1, longest_s=30.0)
 
 
 _MAX_BYTES = 900_000
@@ -160,20 +163,21 @@ class Topic(TopicDefinition[E]):
         # Even in a shared topic, a tenant must not suppress another's event by using its id first.
         id_ = tenant_prefix(self) + id if id and (who := current().principal) and who.tenant else id
         if (span := producing("send", self.name)) is None:
-            await publisher.sender.publish(outgoing, id_, after_s)
+            await publisher.sender.publish(outgoing, id_, after_s, (event, key))
         else:
             with span:
-                await publisher.sender.publish(with_context(span, outgoing), id_, after_s)
+                await publisher.sender.publish(with_context(span, outgoing), id_, after_s, (event, key))
 
     async def publish_many(self, events: Iterable[E]) -> None:
         """Publish `events`, as fast as the engine takes them. If this fails, some may be published."""
         await self.format.prepare()
+        events, known = tee(events) if recording() else (events, iter(()))
         publisher, records = self.binding(), map(self.outgoing, events)
         if publisher.operations.has_rules:
             records = map(self._authorized, records)
         with producing("send", self.name) or UNTRACED as span:
             await publisher.sender.publish_many(
-                map(partial(with_context, span), records) if span else records
+                map(partial(with_context, span), records) if span else records, iter(known)
             )
 
     def _authorized(self, record: Record) -> Record:
@@ -250,7 +254,8 @@ class Topic(TopicDefinition[E]):
 
         A failing event is retried and then goes to the dead letters. Meanwhile only its key waits.
         `Unavailable`, `Overloaded` and `DeadlineExceeded` are outages, and are retried without limit.
-        The options are `start`, `retry`, `dead_letter`, `timeout_s` and `handover_s`: see `Options`.
+        The options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`: see
+        `Options`.
         """
         return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 
@@ -306,7 +311,9 @@ class Options(TypedDict, Generic[E], total=False):
     start: Start
     """Where a new group begins; `"earliest"` by default. A group that exists continues where it was."""
     retry: Retry
-    """How often a failing event is tried, and the pauses between. Five attempts by default."""
+    """How often a failing event is tried, and the pauses between. Ten attempts by default."""
+    repeatable: bool
+    """Whether the handler is safe to run again from the top. Then it needs no journal, and never diverges."""
     dead_letter: Topic[E] | bool
     """Where an event goes after its last attempt. `True`, the default, is the topic's own `dead_letters`.
     With `False` it is never given up, and the later events of its key wait for it."""
@@ -338,7 +345,8 @@ class Subscription(Generic[E]):
         *,
         gives: Gives,
         start: Start = "earliest",
-        retry: Retry = _RETRY,
+        retry: Retry | None = None,
+        repeatable: bool = False,
         dead_letter: Topic[E] | bool = True,
         timeout_s: float = 300.0,
         handover_s: float = 1.0,
@@ -363,8 +371,9 @@ class Subscription(Generic[E]):
         self.delegates: bool = not ordered
         """Whether nodes without a partition help the owners."""
         self.concurrency: int = 1 if self.batches else concurrency
-        self.retry: Retry = _checked_retry(retry)
+        self.repeatable: bool = repeatable
         self.dead_letter: Topic[E] | None = _dead_letter_topic(topic, dead_letter)
+        self.retry: RetryPolicy = _retry_policy(retry, gives_up=self.dead_letter is not None)
         self.timeout_s: float = Range(above=0, most=math.inf).number(f"timeout_s {of}", timeout_s)
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
         self.native: bool = native
@@ -393,10 +402,11 @@ class Subscription(Generic[E]):
         return await self.topic.binding().lag(self.name, self.start)
 
 
-def _checked_retry(retry: object) -> Retry:
-    if not isinstance(retry, Retry):
+def _retry_policy(retry: object, *, gives_up: bool) -> RetryPolicy:
+    if not isinstance(retry, Retry | None):
         raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
-    return retry
+    policy = RetryPolicy() if retry is None else retry.applied_to(RetryPolicy())
+    return policy if gives_up else replace(policy, attempts=math.inf)
 
 
 def _takes_transaction(handler: Callable[..., object]) -> bool:

@@ -4,7 +4,7 @@ from .channels import Channels
 from .contention import Attempts
 from .declarations import Declarations, Startable, checked_function, checked_name
 from .events import Listener, PolicyEvent, PolicyEventKind
-from .execution import (
+from .executions import (
     Execution,
     GlobalTransactions,
     Journal,
@@ -12,7 +12,7 @@ from .execution import (
     SelfRecording,
     Step,
     StepRecord,
-    current_step,
+    once,
     read_record,
 )
 from .leases import StoreLease
@@ -51,8 +51,8 @@ __all__ = [
     "StoreLease",
     "checked_function",
     "checked_name",
-    "current_step",
     "follow",
+    "once",
     "read_all",
     "read_record",
 ]

@@ -24,6 +24,7 @@ from ..ports.tls import Credentials
 from ..ports.usage import Usage
 from .channels import Channels
 from .declarations import Declarations
+from .executions import Supervisor, follow_branches
 from .operations import Observer, Operations
 from .requirement import Requirement
 from .results import EncryptedResults
@@ -118,6 +119,8 @@ class Runtime:
         """How journals and replies store results, unless as they are."""
         if app.result_keys is not None:
             self.results = EncryptedResults(app.result_keys, ports.entropy)
+        self.supervisor: Supervisor = Supervisor(ports.store, ports.clock, ports.entropy)
+        self.bindings[Supervisor] = self.supervisor
         self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         """How this node answers each `Question`, by its target."""
         self.channels: Channels = Channels(ports.wire)
@@ -144,6 +147,7 @@ class Runtime:
 
     async def prepare(self) -> None:
         """Make ready what answers others, and return before anybody is told of it."""
+        follow_branches()
         for block in self.blocks:
             await block.prepare()
 

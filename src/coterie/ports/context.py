@@ -14,10 +14,12 @@ import msgspec
 
 from ..errors import CoterieError, NotRunning, Outcome
 from .bindings import Bindings
+from .store import Check, Fence
 
 __all__ = [
     "CURRENT",
     "Call",
+    "Caller",
     "Metadata",
     "Principal",
     "bound",
@@ -54,6 +56,22 @@ class Principal(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return f"{self.kind}:{self.name}" if self.name else self.kind
 
 
+class Caller(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The execution that makes a call.
+
+    Without a `prefix`, the caller may have no effects, nor may the callee.
+    """
+
+    prefix: str = ""
+    """Where the callee keeps its journal: within that of the caller, so that it lasts exactly as long."""
+    checks: tuple[Check, ...] = ()
+    fences: tuple[Fence, ...] = ()
+    """The callee's commits must pass these, which only holds during the caller's present attempt."""
+    lease: int = 0
+    resent: bool = False
+    """Whether an earlier attempt may have made the same call."""
+
+
 class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """What travels with a call besides its arguments and its deadline."""
 
@@ -83,6 +101,9 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     callers: tuple[str, ...] = ()
     """The turns of actors that wait for this call, outermost first."""
 
+    caller: Caller | None = None
+    """The execution that makes the call. It is not passed on."""
+
 
 class Call(msgspec.Struct, eq=False):
     """The call that the running code serves, or the root call of a node or of a connection.
@@ -100,11 +121,13 @@ class Call(msgspec.Struct, eq=False):
     """Whether the running code has changed something through a handle, or may have: then an error that it
     lets through does not say that the whole call had no effect."""
     execution: Any = None
-    """The `coterie.kernel.Execution` that the running code belongs to, if its effects are to happen once."""
+    """The `Scope` that gives the running code its steps, if its effects are to happen once, or not at all."""
     span: Any = None
     """The `Span` that the running code belongs to; None if it is not traced."""
     session: Any = None
     """The causal `coterie.Session` that the running code belongs to; None in apps without causal maps."""
+    work: object = None
+    """The step of a workflow, or the turn of an actor, that the running code belongs to."""
 
     @property
     def principal(self) -> Principal | None:
@@ -127,7 +150,7 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
     until = here.deadline if deadline is None else deadline
     inner = Call(
         here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.span,
-        here.session,
+        here.session, here.work,
     )  # fmt: skip
     return inner, CURRENT.set(inner)
 

@@ -180,7 +180,7 @@ class _Guard:
         request.target = target
         # A request id is free text that would appear in this app's logs. A session belongs to one app.
         request.metadata = msgspec.structs.replace(
-            metadata, principal=who, request_id=None, causal=None, callers=()
+            metadata, principal=who, request_id=None, causal=None, callers=(), caller=None
         )
         return True
 

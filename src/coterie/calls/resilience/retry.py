@@ -15,9 +15,13 @@ import msgspec
 
 from ...errors import CoterieError, DeadlineExceeded, Outcome, Overloaded, Unavailable
 from ...kernel import PolicyEventKind
+from ...kernel.executions import RetryPolicy
 from ...ports.ranges import Range, check_fields
 
 __all__ = ["Retry", "RetryBudget", "RetryBudgetConfig"]
+
+
+_OF_CALLS = RetryPolicy(base_s=0.02, longest_s=1.0)
 
 
 class RetryBudgetConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,15 +83,26 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True):
 
     attempts: Annotated[int, Range(1, 100)] = 3
     """How many attempts there are, including the first one."""
-    base_s: Annotated[float, Range(0, "longest_s")] = 0.02
-    """The longest pause before the first retry. It doubles with each further one, up to `longest_s`."""
-    longest_s: Annotated[float, Range(0, 3600)] = 1.0
+    base_s: Annotated[float, Range(0, 3600)] | None = None
+    """The longest pause before the first retry. It doubles with each further one, up to `longest_s`.
+
+    By default 0.02 for a call, which somebody is waiting for, and 0.25 for a step or a handler."""
+    longest_s: Annotated[float, Range(0, 3600)] | None = None
+    """By default 1 for a call, and 20 for a step or a handler."""
     also: tuple[type[Exception], ...] = ()
     """Errors of other libraries that are retried as well. Their outcome counts as unknown."""
     budget: RetryBudgetConfig = RetryBudgetConfig()
 
     def __post_init__(self) -> None:
         check_fields(self)
+        if self.base_s is not None and self.longest_s is not None:
+            Range(0, "longest_s").number("base_s", self.base_s, self)
+
+    def applied_to(self, default: RetryPolicy) -> RetryPolicy:
+        """Return `default` with what this sets. Setting only `attempts` leaves the pauses as they are."""
+        base_s = default.base_s if self.base_s is None else self.base_s
+        longest_s = max(base_s, default.longest_s) if self.longest_s is None else self.longest_s
+        return RetryPolicy(attempts=self.attempts, base_s=base_s, longest_s=longest_s)
 
     def allows(self, error: BaseException, *, idempotent: bool) -> bool:
         """Return whether another attempt could succeed and would do no harm."""
@@ -129,6 +144,6 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True):
 
         If the server has said when to come back (`retry_after_s`), the random pause is added to that.
         """
-        ceiling = min(self.longest_s, self.base_s * 2.0 ** min(repeat - 1, 60))
+        ceiling = self.applied_to(_OF_CALLS).pause_s(repeat)
         after = error.retry_after_s if isinstance(error, CoterieError) else None
         return chance * ceiling + (after or 0.0)

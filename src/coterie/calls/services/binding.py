@@ -12,8 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...errors import Outcome, Unavailable
-from ...kernel import Channels, Execution
-from ...kernel.execution import before_effect
+from ...kernel import Channels
 from ...ports.context import CURRENT, Call, Metadata
 from ...ports.entropy import Entropy
 from ...ports.wire import Failure
@@ -32,12 +31,15 @@ Send = Callable[[MethodPlan, tuple[Any, ...], dict[str, Any], Call, float], Coro
 """Makes a call, given its plan, its arguments by position and by name, its caller and its deadline."""
 
 
+_PATIENCE_S = 2.0
+"""How long a call waits if no endpoint can be reached."""
+
+
 class ServiceBinding:
     """How the code on one node calls one service: in process if the node hosts it, else over the wire.
 
     `dispatcher` answers the calls if the node hosts the service; `host` sets it later. A call that certainly
     reached no node goes to another one at once. `Retry.decide` says whether any other failure is repeated.
-    A call waits for `patience_s` if no endpoint can be reached.
 
     With `delegate`, that function makes the calls that the policy admits, and chooses their node.
     """
@@ -51,18 +53,21 @@ class ServiceBinding:
         channels: Channels,
         errors: ErrorRegistry,
         entropy: Entropy,
-        patience_s: float = 2.0,
         dispatcher: Dispatcher | None = None,
         delegate: Send | None = None,
+        is_foreign: bool = False,
     ) -> None:
+        self.is_foreign: bool = is_foreign
+        """Whether the service belongs to another app, or to the centre of an edge node."""
+        self.deduplicates: bool = delegate is not None
+        """Whether the service recognises every repeated call by its key."""
         self.spec = spec
         self._dispatcher = dispatcher
         self._delegate = delegate
         self._directory = directory
         self._channels = channels
-        self._errors = errors
+        self.errors: ErrorRegistry = errors
         self._entropy = entropy
-        self._patience_s = patience_s
         self.plans: dict[str, MethodPlan] = plans.build()
         self._remote = Remote(
             spec.name, directory=directory, channels=channels, errors=errors, entropy=entropy
@@ -170,7 +175,7 @@ class ServiceBinding:
         deadline: float,
         given: tuple[tuple[Any, ...], dict[str, Any], Call],
     ) -> Pending:
-        until = min(deadline, self._time() + self._patience_s)
+        until = min(deadline, self._time() + _PATIENCE_S)
         args, kwargs, here = given
         values = (*args, *kwargs.values()) if kwargs else args
         return Pending(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values, here.session)
@@ -180,15 +185,13 @@ class ServiceBinding:
     ) -> Any:
         """Make a call that has passed the throttle of its policy."""
         method = plan.method
-        if method.keeps_replies:
-            await before_effect(here)
         sent = method.encode_call(args, kwargs)
         if self._dispatcher is not None:
             return await self._call_here(plan, sent, here, deadline)
         metadata = _outgoing(here)
         plan.budget.fresh += 1
         if method.keeps_replies:
-            metadata = _keyed(metadata, _key_for(method, here) or self._entropy.identifier())
+            metadata = _keyed(metadata, here.key or self._entropy.identifier())
         return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs, here)))
 
     async def stream(
@@ -242,8 +245,8 @@ class ServiceBinding:
         method, dispatcher = plan.method, self._dispatcher
         assert dispatcher is not None  # noqa: S101 - the callers have looked
         metadata = _outgoing(here)
-        if method.keeps_replies and (key := _key_for(method, here)) is not None:
-            metadata = _keyed(metadata, key)
+        if method.keeps_replies and here.key is not None:
+            metadata = _keyed(metadata, here.key)
         inner = callee(here, deadline, metadata)
         token = CURRENT.set(inner)
         try:
@@ -251,7 +254,7 @@ class ServiceBinding:
             work = dispatcher.run(hosted, arguments, inner, hosted.encode, limited=False)
             reply = await within(work, deadline, plan.late)
         except Exception as error:
-            received = self._errors.as_received(error)
+            received = self.errors.as_received(error)
             if received is error:
                 raise
             raise received from error
@@ -272,7 +275,7 @@ class ServiceBinding:
                 async for item in items:
                     yield method.decode_result(item)
         except Exception as error:
-            received = self._errors.as_received(error)
+            received = self.errors.as_received(error)
             if received is error:
                 raise
             raise received from error
@@ -293,14 +296,6 @@ def _outgoing(here: Call) -> Metadata | None:
     if metadata is None or (metadata.idempotency_key is None and not metadata.retry):
         return metadata
     return replace(metadata, idempotency_key=None, retry=0)
-
-
-def _key_for(method: MethodSpec, here: Call) -> str | None:
-    """Return the idempotency key of a call: the caller's own, or in an execution one that stays the same."""
-    if here.key is not None or here.execution is None:
-        return here.key
-    execution: Execution = here.execution
-    return execution.key(method.target)
 
 
 def _keyed(metadata: Metadata | None, key: str) -> Metadata:

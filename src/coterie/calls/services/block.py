@@ -145,7 +145,7 @@ class ServiceBlock(Block):
             runtime.bindings[Route, client] if client.provider else runtime.bindings.get((Route, spec.name))
         )
         if route is not None:
-            options["directory"] = options["channels"] = route
+            options |= {"directory": route, "channels": route, "is_foreign": True}
         if operations.observed("call"):
             binding: ServiceBinding = ObservedBinding(spec, plans, operations=operations, **options)
         else:

@@ -17,6 +17,7 @@ from .binding import ServiceBinding
 from .contracts import Provider
 from .methods import method_of
 from .quorums import Quorum
+from .recording import call_in_scope
 from .spec import MethodSpec, ServiceSpec
 from .tracing import calling, span_name, traced_call, traced_items
 
@@ -112,6 +113,15 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
 
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         binding, here = _binding(bound)
+        if here.execution is None:
+            return send(binding, args, kwargs, here)
+        return call_in_scope(
+            binding, method, (args, kwargs), here, functools.partial(send, binding, args, kwargs)
+        )
+
+    def send(
+        binding: ServiceBinding, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+    ) -> Coroutine[Any, Any, Any]:
         if (span := here.span) is not None and (span.trace_id or span.tracer.samples(name)):
             return traced_call(
                 functools.partial(binding.call, method, args, kwargs), method, here, local=binding.local

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import partial
 from typing import Any, NamedTuple
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from ...errors import (
     CoterieError,
@@ -20,6 +20,7 @@ from ...errors import (
     most_similar,
 )
 from ...kernel import Execution, Operations, PolicyEvent, PolicyEventKind
+from ...kernel.executions import called_without_effects
 from ...kernel.sessions.calls import answer, answer_stream
 from ...kernel.sessions.session import Session, Sessions
 from ...kernel.telemetry import Family
@@ -62,7 +63,7 @@ class Receiver(NamedTuple):
 class Hosted:
     """A method of a service that this node hosts, prepared for its calls."""
 
-    __slots__ = ("call", "encode", "keeps_replies", "limiters", "priority", "spec", "statistics")
+    __slots__ = ("call", "encode", "limiters", "priority", "receives", "spec", "statistics")
 
     def __init__(
         self,
@@ -76,7 +77,8 @@ class Hosted:
         self.call: Callable[..., Any] = receiver.receive if receiver else _by_position(spec, instance)
         """Calls the method with its arguments by position."""
         self.encode: Callable[[Any], bytes] = bytes if receiver else spec.result.encode
-        self.keeps_replies: bool = spec.keeps_replies and receiver is None
+        self.receives: bool = receiver is not None
+        """Whether a receiver answers it, which then sees to effects once."""
         self.limiters: tuple[Limiter, ...] = limiters
         """A call enters them in this order: that of the method, then that of its service."""
         self.priority: Priority = priority
@@ -186,8 +188,9 @@ class Dispatcher:
         began, failure = time(), ""
         statistics.began += 1
         try:
-            if hosted.keeps_replies and here.metadata is not None:
-                return finish(await self._run_once(hosted, arguments, here.metadata))
+            sent = here.metadata
+            if sent is not None and (sent.caller or hosted.spec.keeps_replies) and not hosted.receives:
+                return finish(await self._run_once(hosted, arguments, here, sent))
             return finish(await hosted.call(*arguments))
         except Redirect:
             raise
@@ -415,19 +418,29 @@ class Dispatcher:
                 self._operations.event(PolicyEvent(PolicyEventKind.SHED, hosted.spec.target))
             raise
 
-    async def _run_once(self, hosted: Hosted, arguments: tuple[Any, ...], metadata: Metadata) -> Any:
-        """Run an idempotent method, or return the reply that the first call with the same key had."""
-        key, replies = metadata.idempotency_key, self._replies
+    async def _run_once(self, hosted: Hosted, arguments: tuple[Any, ...], here: Call, sent: Metadata) -> Any:
+        """Run a method as an execution, or return the reply that the first call with the same key had."""
+        key, caller, replies = sent.idempotency_key, sent.caller, self._replies
+        if caller is not None:
+            here.metadata = replace(sent, caller=None)
+        if caller is not None and not caller.prefix:
+            here.execution = called_without_effects(hosted.spec.target)
+            return await hosted.call(*arguments)
+        if replies is not None and caller is not None and not hosted.spec.keeps_replies:
+            execution = here.execution = replies.execution_for(caller)
+            return await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
         if key is None or replies is None:
             return await hosted.call(*arguments)
 
         async def work(execution: Execution) -> bytes:
-            CURRENT.get().execution = execution
+            here.execution = execution
             with self._operations.begin("execute", hosted.spec.target, key):
-                reply = hosted.encode(await hosted.call(*arguments))
+                reply = hosted.encode(
+                    await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
+                )
             return reply if replies.results is None else await replies.results.keep(reply)
 
-        reply = await replies.run(hosted.spec, key, arguments, work)
+        reply = await replies.run(hosted.spec, key, arguments, work, caller)
         if replies.results is not None:
             reply = await replies.results.read(reply)
         return hosted.spec.decode_result(reply)

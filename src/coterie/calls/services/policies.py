@@ -29,19 +29,20 @@ _FIELDS = frozenset(Policy.__struct_fields__)
 @overload
 def idempotent(function: F) -> F: ...
 @overload
-def idempotent(*, by_nature: bool = False) -> Callable[[F], F]: ...
-def idempotent(function: Any = None, *, by_nature: bool = False) -> Any:
+def idempotent(*, by_nature: bool = False, repeatable: bool = False) -> Callable[[F], F]: ...
+def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: bool = False) -> Any:
     """Declare that a service's method can be called again without harm, so that its policy may retry it.
 
     Each call has an idempotency key, a random one unless the caller sets it (`idempotency_key`). All calls
     with the same key have one effect and get the first reply, which is kept in the Store.
 
     A method that only reads, or that sets a value, is idempotent `by_nature`: it is simply called again, no
-    reply is kept, and it may be hedged.
+    reply is kept, and it may be hedged. One that is `repeatable` keeps its reply, but no journal: if it is
+    interrupted, it runs again from the top, with all its effects.
     """
 
     def mark(function: F) -> F:
-        function.__coterie_idempotent__ = "by nature" if by_nature else "kept"  # type: ignore[attr-defined]
+        function.__coterie_idempotent__ = "by nature" if by_nature else "repeatable" if repeatable else "kept"  # type: ignore[attr-defined]
         return function
 
     return mark if function is None else mark(function)

@@ -12,7 +12,7 @@ A call that finds CLAIMED waits, and one that finds KEPT gets the reply. A calle
 the method: its reply is for the next call.
 
 If a node dies, or a method runs out of time, a duplicate runs the method again. What the method has changed
-through handles is not changed a second time: see `coterie.kernel.execution`. Everything else that it did,
+through handles is not changed a second time: see `coterie.kernel.executions`. Everything else that it did,
 such as a call to another API, may happen twice. An error that says `not_applied` is no reply: the next call
 runs the method.
 """
@@ -29,6 +29,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from ...errors import (
     Conflict,
@@ -41,11 +42,11 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Execution, Journal, Retention
-from ...kernel.execution import Payloads
+from ...kernel.executions import Payloads
 from ...kernel.telemetry import Counter
 from ...ports.background import Background, cancel_and_wait
 from ...ports.codec import UNREADABLE
-from ...ports.context import CURRENT, current, load_session, save_session
+from ...ports.context import CURRENT, Caller, current, load_session, save_session
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ...ports.wire import Failure
@@ -182,6 +183,7 @@ class Replies:
         key: str,
         arguments: tuple[Any, ...],
         work: Callable[[Execution], Coroutine[Any, Any, bytes]],
+        caller: Caller | None = None,
     ) -> bytes:
         """Return the reply of the first call with `key`. If this is the first one, `work` makes the reply.
 
@@ -202,17 +204,7 @@ class Replies:
                 version = await self._claim(stored, claim)
                 if version is not None:
                     self.events.add((method.target, "run"))
-                    owner = _Claimed((Check(stored, version),))
-                    journal = f"{self._prefix}~{name}/"
-                    execution = Execution(
-                        Journal(
-                            self._store,
-                            journal,
-                            owner=owner,
-                            lease=self._retention.lease,
-                            payloads=self.results,
-                        )
-                    )
+                    execution = self._execution(method, name, Check(stored, version), caller)
                     running = asyncio.create_task(self._run(stored, claim, version, execution, work))
                     self._running.add(running)
                     running.add_done_callback(self._ended)
@@ -223,6 +215,25 @@ class Replies:
             if record is not None:
                 self.events.add((method.target, "replayed"))
                 return self._replayed(record)
+
+    def execution_for(self, caller: Caller) -> Execution:
+        """Return the execution of a method that keeps no reply.
+
+        Its caller's journal has all that it needs.
+        """
+        return Execution.called_by(caller, self._store, self.results)
+
+    def _execution(self, method: MethodSpec, name: str, claim: Check, caller: Caller | None) -> Execution:
+        if caller is not None and not method.repeatable:
+            return self.execution_for(replace(caller, checks=(*caller.checks, claim), resent=True))
+        prefix, lease = f"{self._prefix}~{name}/", self._retention.lease
+        journal = Journal(self._store, prefix, owner=_Claimed((claim,)), lease=lease, payloads=self.results)
+        return Execution(journal, prefix, new=method.repeatable, repeatable=method.repeatable)
+
+    def is_kept(self, error: BaseException) -> bool:
+        """Return whether `error` is a reply. After any other, the next call runs the method again."""
+        undone = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
+        return not undone and self._errors.find(error) is not None
 
     @property
     def pending(self) -> int:
@@ -276,12 +287,18 @@ class Replies:
             if isinstance(error, Exception):
                 if not await self._end(ending) and ending.final is not None:
                     raise self._not_kept(stored) from error
+                if isinstance(
+                    error, LeaseLost
+                ):  # Of a lock, or of the journal. Neither is the caller's fault.
+                    self._retention.forget()
             else:  # The task was cancelled, so it cannot wait for the Store.
                 self._end_later(ending)
             raise
         else:
             final = _KeyRecord(claim.digest, claim.claim, reply, None, save_session())
-            ending = _Ending(stored, claim.claim, version, final, journal=execution.records)
+            own = execution.pages.prefix.startswith(f"{self._prefix}~{stored[len(self._prefix) :]}/")
+            journal = tuple(sorted(execution.pages.keys)) if own else ()
+            ending = _Ending(stored, claim.claim, version, final, journal=journal)
             if not await self._end(ending):
                 raise self._not_kept(stored)
             return reply
@@ -294,9 +311,8 @@ class Replies:
             running.exception()  # The caller may have left, and the loop logs errors that nobody reads.
 
     def _failed(self, claim: _KeyRecord, error: BaseException) -> _KeyRecord | None:
-        undone = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
-        if undone or self._errors.find(error) is None:
-            return None  # Not an answer: the next call runs the method again.
+        if not self.is_kept(error):
+            return None
         sent = self._errors.to_failure(error)
         failure = (sent.code, sent.message, sent.hint, sent.outcome.value, sent.detail)
         return _KeyRecord(claim.digest, claim.claim, None, failure, save_session())

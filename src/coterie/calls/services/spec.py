@@ -32,6 +32,7 @@ from ...ports.codec import (
     refuse_loss,
     type_name,
 )
+from ...ports.codec.encryption import EncryptionKeys
 from ..resilience import AdaptiveLimitConfig, Policy, Priority, QueueConfig
 from ..resilience.limit import check_limit
 from .methods import method_of, substituted, typevars_of
@@ -104,6 +105,12 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """Which calls pass a limit first: those with 0 before those with 3 (`@priority`)."""
     keeps_replies: bool = False
     """Whether it is idempotent because its first reply is kept."""
+    repeatable: bool = False
+    """Whether it is safe to run again from the top, and so needs no journal."""
+    is_reentrant: bool = False
+    """Whether it is a method of an actor that can only read."""
+    encrypt: EncryptionKeys | None = None
+    """The keys of the actor that it belongs to. They protect its replies in the journals of callers."""
     policy: Policy | None = None
     """The policy of the method itself (`@policy`), if it has one."""
     admission: Admission | None = None
@@ -111,6 +118,11 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     def __repr__(self) -> str:
         return f"MethodSpec({self.target})"
+
+    @property
+    def is_by_nature(self) -> bool:
+        """Whether it only reads, or sets a value."""
+        return self.idempotent and not self.keeps_replies
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
         """Return the target and the body of a call, given its arguments as to a function.
@@ -401,7 +413,10 @@ def describe_method(service: str, name: str, function: Any, typevars: dict[Any, 
             may_lose=loss_check([field.type for field in codec.info.fields]),
             result=codec_for(returns),
             idempotent=mark is not None,
-            keeps_replies=mark == "kept",
+            keeps_replies=mark in {"kept", "repeatable"},
+            repeatable=mark == "repeatable",
+            is_reentrant=hasattr(function, "__coterie_reentrant__"),
+            encrypt=getattr(function, "__coterie_encrypt__", None),
             policy=getattr(function, "__coterie_policy__", None),
             priority=getattr(function, "__coterie_priority__", 1),
             admission=getattr(function, "__coterie_admission__", None),

@@ -11,22 +11,21 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from ...errors import InvalidArgument
-from ...kernel import Operations, Requirement, Retention
-from ...kernel.execution import Payloads
+from ...kernel import Operations, Requirement
+from ...kernel.executions import Payloads, recording
 from ...ports.clock import Clock
 from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.store import Store
 from .lease import Lease
 from .queueing import Queues, QueueSpec, held
+from .sections import begin_section
 
-__all__ = ["DEFAULT_WAIT_S", "JOURNAL_S", "NEEDS", "Coordination", "bound", "wait_until"]
+__all__ = ["DEFAULT_WAIT_S", "NEEDS", "Coordination", "bound", "wait_until"]
 
 NEEDS = Requirement(what="coordination (locks, elections, schedules, configurations)", several_keys=True)
 """What every part of this block needs of the engine."""
 
-JOURNAL_S = 7 * 86400.0
-"""How long the journal of a scheduled run is kept."""
 DEFAULT_WAIT_S = 30.0
 """How long to wait for a lock, in seconds, unless the program says otherwise."""
 
@@ -64,8 +63,6 @@ class Coordination:
             node=node,
             lease_s=lease_s,
         )
-        self.retention: Retention = Retention(store, JOURNAL_S)
-        """Records what scheduled runs have changed, so that other nodes can resume them."""
         self.numbers: OrderedDict[tuple[str, int], Any] = OrderedDict()
         """The numbers that this node has taken from each sequence, by its key and the size of its blocks."""
         self._id = entropy.identifier()[-6:].lower()
@@ -88,10 +85,27 @@ class Coordination:
         request = spec
         if wait_s == 0:  # Do not wait for other holders, but give the Store time to answer.
             request, wait_s = replace(spec, waits=False), DEFAULT_WAIT_S
-        with self.operations.begin("acquire", spec.path, spec) as operation:
-            operation.result = lease = await self.queues.acquire(
-                request, until=wait_until(wait_s), owner=owner.name
-            )
+
+        async def take(mark: bytes | None = b"") -> Lease:
+            with self.operations.begin("acquire", spec.path, spec) as operation:
+                until = wait_until(wait_s)
+                operation.result = lease = await self.queues.acquire(
+                    request, until=until, owner=owner.name, mark=mark
+                )
+            taken.append(lease)
+            return lease
+
+        taken: list[Lease] = []
+        if (execution := recording()) is None:
+            lease = await take()
+        else:
+            mark = self.entropy.identifier().encode() if spec.fenced else b""
+            try:
+                lease = await begin_section(execution, str(spec), mark, take)
+            except BaseException:
+                for each in taken:
+                    await self.queues.release(spec, each)
+                raise
         owner.leases.append((spec, lease))
         return lease
 

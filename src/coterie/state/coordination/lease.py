@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from ...kernel.executions import Execution, Section
 from ...ports.store import Check, Fence
 from .node_lease import NodeLease
 
@@ -30,6 +31,9 @@ class Lease:
         """Why the lease was lost."""
         self.over: bool = False
         """Whether the lease was given back."""
+        self.mark: bytes = b""
+        """What an execution has written to the tail of the queue. The tail stays while this is not empty."""
+        self.section: tuple[Execution, Section] | None = None
         self._node_lease = node_lease
         self._key = key
         self._fence = fence

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from types import TracebackType
 
 import msgspec
@@ -12,6 +13,7 @@ from .lease import Lease
 from .lock_machine import Mode
 from .names import checked_name, scoped
 from .queueing import QueueSpec
+from .sections import end_section
 
 __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 
@@ -60,7 +62,10 @@ class Lockable:
 
     async def release(self, lease: Lease) -> None:
         """Give back what `acquire` returned. Does nothing if the lease is over."""
-        await bound().queues.release(self._spec, lease)
+        try:
+            await end_section(lease, well=sys.exception() is None)
+        finally:
+            await bound().queues.release(self._spec, lease)
 
 
 class Lock(Lockable):

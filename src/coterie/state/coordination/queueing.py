@@ -21,10 +21,11 @@ from ...ports.background import backoff_s
 from ...ports.clock import Clock
 from ...ports.context import CURRENT
 from ...ports.entropy import Entropy
-from ...ports.store import ABSENT, Check, Commit, Put, Store
+from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
 from .node_lease import NodeLease, NodeLeases
+from .sections import end_section
 
 __all__ = ["QueueSpec", "Queues", "held"]
 
@@ -95,15 +96,17 @@ class Queues:
         self._busy: Counter[str] = Counter()
         """By queue, how many requests this node has in it: a lock that the node itself wants is not free."""
 
-    async def acquire(self, spec: QueueSpec, *, until: float | None, owner: str = "") -> Lease:
-        """Wait for the lock and return the lease.
+    async def acquire(
+        self, spec: QueueSpec, *, until: float | None, owner: str = "", mark: bytes | None = b""
+    ) -> Lease:
+        """Wait for the lock and return the lease. The tail gets the value `mark`; with None it keeps its own.
 
         Raises `DeadlineExceeded` at `until`, a time of the loop's clock, and `Unavailable` if the Store does
         not answer at first. Once the request is in the queue, failures of the Store are waited out.
         """
         self._busy[spec.path] += 1
         try:
-            return await within(self._acquire(spec, owner), until, lambda: _not_free(spec))
+            return await within(self._acquire(spec, owner, mark), until, lambda: _not_free(spec))
         finally:
             self._busy[spec.path] -= 1
             if not self._busy[spec.path]:
@@ -119,7 +122,7 @@ class Queues:
         if lost or node_lease.ended:
             return  # The entry is gone, or vanishes with the node's lease.
         try:
-            if lease.behind or not await self._leave_empty(spec, lease):
+            if lease.behind or lease.mark or not await self._leave_empty(spec, lease):
                 await self.store.commit(Commit((), (key,)))
         except Unavailable:
             node_lease.delete(key)
@@ -145,20 +148,27 @@ class Queues:
             raise self._overloaded(spec)
         return [read_request(each.key[len(prefix) :], each.version, each.value) for each in page.entries]
 
-    async def _acquire(self, spec: QueueSpec, owner: str) -> Lease:
+    async def _acquire(self, spec: QueueSpec, owner: str, mark: bytes | None) -> Lease:
         while True:
-            lease = await self._attempt(spec, owner)
+            lease = await self._attempt(spec, owner, mark)
             if lease is not None:
                 return lease
 
-    async def _attempt(self, spec: QueueSpec, owner: str) -> Lease | None:
-        """Enter the queue and wait for the lock. Return None if the node's lease was lost meanwhile."""
+    async def _attempt(self, spec: QueueSpec, owner: str, mark: bytes | None) -> Lease | None:
+        """Enter the queue and wait for the lock. Return None if it has to be tried again."""
         node_lease = await self.node_leases.current()
         id_ = self._entropy.identifier()
         key = self.entries(spec) + id_
+        unchanged: tuple[Check, ...] = ()
+        if mark is None:
+            tail = await self.store.get(self._tail(spec))
+            mark, unchanged = (
+                b"" if tail is None else tail.value,
+                (Check(self._tail(spec), version_of(tail)),),
+            )
         try:
-            version, free = await self._enter(node_lease, spec, key, owner)
-        except LeaseLost:
+            version, free = await self._enter(node_lease, spec, key, owner, mark=mark, unchanged=unchanged)
+        except (Conflict, LeaseLost):
             return None
         try:
             granted = Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_))
@@ -172,10 +182,20 @@ class Queues:
             return None
         fence = self.prefix + spec.path if spec.fenced else None
         lease = Lease(spec.name, node_lease, key, version, fence=fence, behind=granted.behind)
+        lease.mark = mark
         node_lease.attach(key, lease.lose, version)
         return lease
 
-    async def _enter(self, node_lease: NodeLease, spec: QueueSpec, key: str, owner: str) -> tuple[int, bool]:
+    async def _enter(
+        self,
+        node_lease: NodeLease,
+        spec: QueueSpec,
+        key: str,
+        owner: str,
+        *,
+        mark: bytes,
+        unchanged: tuple[Check, ...],
+    ) -> tuple[int, bool]:
         """Write the entry; return its version, and whether the queue was certainly empty."""
         task = asyncio.current_task()
         request = Request(
@@ -188,13 +208,13 @@ class Queues:
             traceparent=span.context.traceparent if (span := _sampled_span()) else "",
         )
         tail = self._tail(spec)
-        puts = (Put(key, _encode(request), node_lease.id), Put(tail, b""))
-        if spec.one_holder and self._busy[spec.path] == 1:
+        puts = (Put(key, _encode(request), node_lease.id), Put(tail, mark))
+        if spec.one_holder and self._busy[spec.path] == 1 and not unchanged:
             try:
                 return await node_lease.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
             except Conflict:
                 pass
-        return await node_lease.commit(key, Commit(puts)), False
+        return await node_lease.commit(key, Commit(puts, (), unchanged)), False
 
     async def _wait_granted(self, spec: QueueSpec, id_: str) -> Granted:
         """Return when the request holds the lock; raise `LeaseLost` if it is not in the queue any more."""
@@ -311,9 +331,15 @@ async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[L
                     if task.cancelling() > before + 1:
                         raise
             raise _lost(spec, lease)
+        await end_section(lease, well=True)
+    except LeaseLost as error:
+        if lease.section is not None:
+            lease.section[0].stop(error)
+        raise
     finally:
         if cancelled:
             task.uncancel()
+        await end_section(lease, well=False)
         await queues.release(spec, lease)
 
 

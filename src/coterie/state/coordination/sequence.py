@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import msgspec
 
 from ...errors import Conflict, InvalidArgument, Outcome, Unavailable
 from ...kernel import Attempts
+from ...kernel.executions import recorded
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, version_of
@@ -67,8 +69,12 @@ class Sequence:
         """Return `count` numbers in a row. Raises as `next` does."""
         if not 1 <= count <= _MAX_NUMBERS:
             raise InvalidArgument(f"one can have 1 to {_MAX_NUMBERS} numbers at once, not {count}")
-        here = bound()
         kind, name = scoped("sequence", self.name, per_tenant=self.per_tenant)
+        first = await recorded(f"reserve {name}", partial(self._reserve, kind, name, count), int, count)
+        return range(first, first + count)
+
+    async def _reserve(self, kind: str, name: str, count: int) -> int:
+        here = bound()
         key = f"{here.app}/{kind}/{quoted(name)}"
         with here.operations.begin("reserve", name, (self, count)) as operation:
             block: _Block = here.numbers.setdefault((key, self.block), _Block())
@@ -81,8 +87,8 @@ class Sequence:
                         await self._take(here, key, block, max(count, self.block))
             first = block.next
             block.next += count
-            operation.result = numbers = range(first, first + count)
-        return numbers
+            operation.result = range(first, first + count)
+        return first
 
     async def _take(self, here: Coordination, key: str, block: _Block, size: int) -> None:
         """Take `size` numbers from the counter."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from functools import partial
 from typing import Literal, TypeVar
 
 from ...errors import (
@@ -16,14 +15,13 @@ from ...errors import (
     Unavailable,
     outcome_of,
 )
+from ...kernel.executions import NoEffects, digest_of, recorded, recorded_scan, recording
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
 from ..crdt import Delta, Dot, Entries, Mergeable, delete, is_absent
 from ..strong import Item, MapChange
-from ..strong.transactions import in_transaction
 from .access import Access
-from .log import Mutator
 from .once import Once
 from .spec import MapSpec
 
@@ -33,6 +31,7 @@ M = TypeVar("M", bound=Mergeable)
 
 MAX_KEY_BYTES = 1000
 _WATCH_ATTEMPTS = 6
+_NO_DOT: Dot = (1, 1)
 
 
 class MergedMap(MapSpec[M]):
@@ -56,9 +55,19 @@ class MergedMap(MapSpec[M]):
         Raises `Unavailable` if fewer answer.
         """
         access, stored = self._locate(key, "read", read)
-        with access.operations.begin("get", self.name, stored):
-            entries, _ = await access.read(self, stored, read)
-        return self.kind.view(entries)
+
+        async def live() -> Entries:
+            with access.operations.begin("get", self.name, stored):
+                return (await access.read(self, stored, read))[0]
+
+        async def encoded() -> bytes:
+            return (await live()).encode()
+
+        if recording() is None:
+            return self.kind.view(await live())
+        return self.kind.view(
+            Entries.decode(await recorded(f"get {self.name}", encoded, bytes, stored, keys=self.encrypt))
+        )
 
     async def update(self, key: str, fn: Callable[[M], object], *, write: int = 1, once: bool = True) -> M:
         """Call `fn` with a draft of the value, store what it does as one change, and return the new value.
@@ -70,7 +79,7 @@ class MergedMap(MapSpec[M]):
         """
         access, stored = self._locate(key, "write", write)
         access.operations.authorize("read", self.name, key)  # `fn` sees the value.
-        return self.kind.view(await self._write(access, stored, self._edit(access, fn), write, once=once))
+        return self.kind.view(await self._write(access, stored, fn, write, once=once))
 
     async def put(self, key: str, value: object, *, write: int = 1) -> None:
         """Make `key` read as `value`: elements for a set, a number for a counter, a dict for a record.
@@ -78,42 +87,58 @@ class MergedMap(MapSpec[M]):
         It replaces what the replica has seen. Concurrent changes still merge in. Errors are as for `update`.
         """
         access, stored = self._locate(key, "write", write)
-        await self._write(
-            access, stored, self._edit(access, lambda draft: self.kind.assign(draft, value)), write
-        )
+        await self._write(access, stored, lambda draft: self.kind.assign(draft, value), write)
 
     async def delete(self, key: str, *, write: int = 1) -> None:
         """Remove all that the replica has seen of `key`. Concurrent changes survive."""
         access, stored = self._locate(key, "write", write)
-        await self._write(access, stored, delete, write)
+        await self._write(access, stored, None, write)
 
-    def _edit(self, access: Access, fn: Callable[[M], object]) -> Mutator:
-        return lambda entries, dot: self.kind.update(entries, fn, dot, access.now())
+    def _digest(self, edit: Callable[[M], object] | None) -> bytes:
+        """Return what an execution knows a change by: what it would do to an empty value."""
+        try:
+            delta = None if edit is None else self.kind.update(Entries(), edit, _NO_DOT, 0.0)[0]
+        except Exception:  # noqa: BLE001 - the program's own function, which may need a value
+            delta = None
+        return digest_of((edit is None, delta and delta.changes))
 
     async def _write(
-        self, access: Access, stored: str, mutate: Mutator, quorum: int, *, once: bool = True
+        self,
+        access: Access,
+        stored: str,
+        edit: Callable[[M], object] | None,
+        quorum: int,
+        *,
+        once: bool = True,
     ) -> Entries:
+        """Change a value by `edit`, or delete it."""
         call, changed = current(), False
-        if in_transaction():
+        if call.execution is not None and isinstance(call.execution.scope(), NoEffects):
             raise self.no_transactions()
-        as_step = call.bindings.get(Once) if once and call.execution else None
-        write = access.write if as_step is None else partial(as_step.write, access)
+        as_step = call.bindings.get(Once) if once and recording() else None
 
         def noted(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
             nonlocal changed
-            delta, entries = mutate(entries, dot)
+            delta, entries = (
+                delete(entries, dot) if edit is None else self.kind.update(entries, edit, dot, access.now())
+            )
             if delta is not None and self.per_tenant and (budgets := call.bindings.get(Budgets)):
                 added = sum(
                     len(path) + len(content) for path, _, content in delta.changes if content is not None
                 )
-                if added and mutate is not delete:
+                if added and edit is not None:
                     budgets.charge(tenant_of(stored.partition("/")[2]), len(stored) + added)
             changed = delta is not None
             return delta, entries
 
         try:
             with access.operations.begin("update", self.name, stored):
-                entries, _ = await write(self, stored, noted, quorum)
+                if as_step is None:
+                    entries, _ = await access.write(self, stored, noted, quorum)
+                else:
+                    entries = await as_step.write(
+                        access, self, stored, noted, quorum, digest=self._digest(edit)
+                    )
         except BaseException as error:
             changed = changed and outcome_of(error) is not Outcome.NOT_APPLIED
             raise
@@ -124,14 +149,19 @@ class MergedMap(MapSpec[M]):
     async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[M], None]:
         """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
         access, base = self._locate_prefix(prefix)
-        count = 0
-        async with aclosing(access.scan(self, base + prefix)) as rows:
-            async for stored, entries in rows:
-                if limit is not None and count >= limit:
-                    return
-                if not is_absent(entries):
-                    count += 1
-                    yield Item(stored[len(base) :], self.kind.view(entries), 0)
+
+        async def present() -> AsyncGenerator[tuple[str, bytes], None]:
+            async with aclosing(access.scan(self, base + prefix)) as rows:
+                async for stored, entries in rows:
+                    if not is_absent(entries):
+                        yield stored, entries.encode()
+
+        found = recorded_scan(
+            f"scan {self.name}", present, bytes, base + prefix, limit=limit, keys=self.encrypt
+        )
+        async with aclosing(found):
+            async for stored, encoded in found:
+                yield Item(stored[len(base) :], self.kind.view(Entries.decode(encoded)), 0)
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M], None]:
         """Yield each change of the keys that start with `prefix`, beginning with the values that exist.

@@ -13,15 +13,14 @@ import math
 from contextlib import suppress
 from typing import Any
 
-from ...errors import CoterieError, Outcome, Unavailable
-from ...kernel import Execution, Runtime, Step
-from ...ports.context import current, load_session, save_session
+from ...errors import Unavailable
+from ...kernel import Runtime
+from ...kernel.executions import Ask, Execution, Intent, recording
+from ...ports.context import current
 from ...ports.store import Commit
 from ..crdt import Delta, Dot, Entries
-from ..strong.fencing import commit_fenced
 from .access import Access
 from .contacts import Contacts
-from .local import State
 from .log import Mutator
 from .receipts import new_receipt, time_of, with_receipt
 from .spec import MapSpec
@@ -35,6 +34,17 @@ RESTART_S = 15.0
 """How long after an interrupted update its next attempt waits for the replicas that do not answer."""
 
 
+class _Receipt(Intent):
+    """An intent whose key is a receipt."""
+
+    def __init__(self, execution: Execution, ask: Ask, receipt: bytes) -> None:
+        super().__init__(execution, ask, is_effect=True)
+        self._receipt = receipt
+
+    def new_key(self) -> str:
+        return self._receipt.hex()
+
+
 class Once:
     """A node has this in its `bindings`, by this type."""
 
@@ -44,46 +54,37 @@ class Once:
         contacts.messenger.serve("receipt", bytes, self._has)
 
     async def write(
-        self, access: Access, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int
-    ) -> State:
-        """Like `access.write`. If an earlier attempt has made the change, return the current state."""
-        call = current()
-        execution: Execution = call.execution
-        # The name of a step is not encrypted.
-        begun = await execution.step(f"update {mapping.name if mapping.encrypt else key}")
-        done = await begun.sequel()
-        if done.result is not None:
-            call.acted = True
-            load_session(done.result.decode())
-            return await access.read(mapping, key, 1)
-        if begun.result is not None and (nodes := await self._find(mapping, key, begun.result)):
-            call.acted = True
-            await access.confirm(nodes, mapping.log_name(key), key, quorum)
-            state = await access.read(mapping, key, 1)
-        else:
-            receipt = begun.result or new_receipt(access.now(), self._ports.entropy)
+        self, access: Access, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int, *, digest: bytes
+    ) -> Entries:
+        """Like `access.write`, for the running execution, which knows the change by `digest`."""
+        execution = recording()
+        assert execution is not None  # noqa: S101 - the map has looked
+        ask = Ask(f"update {mapping.name if mapping.encrypt else key}", digest, mapping.encrypt)
+        async with _Receipt(execution, ask, new_receipt(access.now(), self._ports.entropy)) as intent:
+            if intent.record is not None:
+                return Entries.decode(intent.answer)
+            receipt = bytes.fromhex(intent.key)
+            if intent.resent and (nodes := await self._find(mapping, key, receipt)):
+                await access.confirm(nodes, mapping.log_name(key), key, quorum)
+                entries, _ = await access.read(mapping, key, 1)
+            else:
+                entries = await self._write(access, mapping, key, mutate, quorum, receipt=receipt)
+            await intent.commit(Commit(), self._ports.store.commit, entries.encode())
+            return entries
 
-            def stamped(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
-                delta, entries = mutate(entries, dot)
-                return delta and with_receipt(delta, receipt), entries
+    async def _write(
+        self, access: Access, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int, *, receipt: bytes
+    ) -> Entries:
+        def stamped(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            delta, entries = mutate(entries, dot)
+            return delta and with_receipt(delta, receipt), entries
 
-            self._writing.add(receipt)
-            try:
-                await self._record(begun, receipt, Outcome.NOT_APPLIED)
-                state = await access.write(mapping, key, stamped, quorum)
-            finally:
-                self._writing.discard(receipt)
-        await self._record(done, save_session().encode(), Outcome.UNKNOWN)
-        return state
-
-    async def _record(self, step: Step, result: bytes, outcome: Outcome) -> None:
-        """Commit the record of a step, if it has none. A failure has `outcome`."""
+        self._writing.add(receipt)
         try:
-            if step.result is None:
-                await commit_fenced(self._ports.store, await step.add_to(Commit(), result), step.owner)
-        except CoterieError as error:
-            error.outcome = outcome
-            raise
+            entries, _ = await access.write(mapping, key, stamped, quorum)
+        finally:
+            self._writing.discard(receipt)
+        return entries
 
     async def _find(self, mapping: MapSpec[Any], key: str, receipt: bytes) -> list[str]:
         """Return the nodes that have stored a receipt. Warn if there are none, but some cannot tell."""

@@ -12,14 +12,15 @@ from functools import partial
 from typing import Generic, Literal, TypeAlias, TypeVar
 
 from ...errors import Conflict, CoterieError, InvalidArgument, Outcome, TooLarge, Unsupported
-from ...kernel import Attempts, Operations, Step, current_step
+from ...kernel import Attempts, Operations
+from ...kernel.executions import PLAIN, Step, begin_step, is_outage, recorded, recording
 from ...kernel.tenancy import tenant_prefix
-from ...ports.context import bound, current
+from ...ports.context import bound
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Entry, Store, version_of
 from .batches import in_batches, read_many
 from .deadlines import check_ttl, deadline_of, with_deadline
-from .draft import Chore, Draft
+from .draft import Chore, Draft, rehearse
 from .expiry import Expiry
 from .fencing import Fencing
 from .index_binding import IndexBinding
@@ -29,8 +30,8 @@ __all__ = ["MapBinding", "binding_of"]
 
 V = TypeVar("V")
 
-Drafting: TypeAlias = Callable[[Draft], Awaitable[bytes | None]]
-"""Drafts one attempt of a write. It may return a result, which an execution records."""
+Drafting: TypeAlias = Callable[[Draft], Awaitable[None]]
+"""Drafts one attempt of a write."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,26 +73,53 @@ class MapBinding(Generic[V]):
         self.operations.authorize("read", self.values.name, "", lambda: {"prefix": prefix})
         return stored
 
+    def named(self, verb: str, stored: str) -> str:
+        """Return what the journal of an execution calls an operation: `put stock/tea`."""
+        return f"{verb} {self.values.name}/{stored[len(self.root) :]}"
+
     # Reading
 
     async def get(self, key: str) -> Entry | None:
         """Return the entry of `key`, unless it has expired."""
-        return await self.unexpired(await self.store.get(self.locate(key)))
+        stored = self.locate(key)
+        if recording() is None:
+            return await self.unexpired(await self.store.get(stored))
+        return await recorded(
+            self.named("get", stored), partial(self._get, stored), Entry | None, version_of=version_of
+        )
+
+    async def _get(self, stored: str) -> Entry | None:
+        return await self.unexpired(await self.store.get(stored))
 
     async def get_many(self, keys: Iterable[str], *, atomic: bool) -> dict[str, Entry]:
         """Implement `StrongMap.get_many`."""
         located = {self.locate(key): key for key in keys}
-        stored, entries = list(located), list[Entry | None]()
+        stored = list(located)
+        read = partial(self._get_together if atomic else self._get_each, stored)
+        entries = await recorded(self.named("get_many", self.prefix), read, list[Entry], stored)
+        return {located[each.key]: each for each in entries}
+
+    async def _get_each(self, stored: Sequence[str]) -> list[Entry]:
+        found = await read_many(self.store, stored, self.store.get)
+        return await self.all_unexpired([each for each in found if each is not None])
+
+    async def _get_together(self, stored: Sequence[str]) -> list[Entry]:
+        entries: list[Entry | None] = []
 
         async def read_all(draft: Draft) -> None:
             entries[:] = await read_many(self.store, stored, partial(self.read, draft))
 
-        if atomic:
-            await _in_one_commit(self.transact(None, None, read_all))
-        else:
-            found = await read_many(self.store, stored, self.store.get)
-            entries += await self.all_unexpired([each for each in found if each is not None])
-        return {located[each.key]: each for each in entries if each is not None}
+        await _in_one_commit(self.transact(PLAIN, None, read_all))
+        return [each for each in entries if each is not None]
+
+    async def page(self, start: str, after: str, limit: int) -> tuple[list[Entry], str]:
+        """Return a page of the entries below `start`, and the key after which the next begins, if any."""
+
+        async def read() -> tuple[list[Entry], str]:
+            page = await self.store.scan(start, after=after, limit=limit)
+            return await self.all_unexpired(page.entries), page.entries[-1].key if page.more else ""
+
+        return await recorded(self.named("scan", start), read, tuple[list[Entry], str], after, limit)
 
     async def unexpired(self, entry: Entry | None) -> Entry | None:
         """Return `entry` unless it has expired. Otherwise delete it, and return what is there now."""
@@ -172,7 +200,7 @@ class MapBinding(Generic[V]):
                 await self.read(draft, stored)  # For the fields that this version does not know.
             self.draft_put(draft, stored, value, ttl_s)
 
-        return await self.transact(await current_step(f"put {self.values.name}/{key}"), fence, change)
+        return await self.transact(self._step("put", stored, value, expect, ttl_s), fence, change)
 
     async def delete(self, key: str, *, expect: int | None, fence: Fencing | None) -> None:
         """Implement `StrongMap.delete`."""
@@ -184,29 +212,25 @@ class MapBinding(Generic[V]):
                 await expectation.add_to(draft)
             self.draft_delete(draft, stored)
 
-        await self.transact(await current_step(f"delete {self.values.name}/{key}"), fence, change)
+        await self.transact(self._step("delete", stored, expect), fence, change)
 
     async def update(
         self, key: str, fn: Callable[[Entry | None], V], *, fence: Fencing | None, ttl_s: float | None
     ) -> V:
         """Implement `StrongMap.update`."""
         stored = self.locate(key)  # `fn` sees the value, so an update also needs permission to read.
-        step = await current_step(f"update {self.values.name}/{key}")
-        if step is not None and step.result is not None:
-            return self.values.decode(Entry(stored, step.result, step.version))
         self.locate(key, "write")
         value: V
 
-        async def change(draft: Draft) -> bytes:
+        async def change(draft: Draft) -> None:
             nonlocal value
             entry = await self.read(draft, stored)
             self.draft_put(draft, stored, value := fn(entry), ttl_s)
-            written = draft.puts[stored]
+            draft.ask(value, ttl_s, keys=self.values.encrypt)
             if ttl_s is None:
-                draft.puts[stored] = with_deadline(written, deadline_of(entry))
-            return written
+                draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(entry))
 
-        await self.transact(step, fence, change)
+        await self.transact(begin_step(self.named("update", stored)), fence, change, by_writes=True)
         return value
 
     async def put_many(
@@ -222,36 +246,51 @@ class MapBinding(Generic[V]):
                 for key in keys:
                     self.draft_put(draft, located[key], items[key], ttl_s)
 
-            await self.transact(await current_step(f"put_many {self.values.name}/{min(keys)}"), fence, change)
+            step = self._step("put_many", self.prefix, {key: items[key] for key in keys}, ttl_s)
+            await self.transact(step, fence, change)
             written += len(keys)
 
         if atomic and items:
             return await _in_one_commit(commit(list(items)))
         for value in items.values():
             self.values.codec.validate(value)
-        # An execution must take the same steps when it runs again, but how much fits a commit can change.
-        size = self.store.guarantees.max_commit_keys if current().execution is None else 1
         try:
-            return await in_batches(sorted(items), size, commit)
+            return await in_batches(sorted(items), self.store.guarantees.max_commit_keys, commit)
         except CoterieError as error:
             if written:
                 error.outcome = Outcome.UNKNOWN
                 error.add_note(f"put_many had written {written} of {len(items)} entries")
             raise
 
-    async def transact(self, step: Step | None, fence: Fencing | None, change: Drafting) -> int:
-        """Draft `change` until it commits, and return the revision. As a `step`, it commits only once."""
-        if step is not None and step.result is not None:
-            current().acted = True
-            return step.version
+    def _step(self, verb: str, stored: str, *arguments: object) -> Step:
+        return begin_step(self.named(verb, stored), *arguments, keys=self.values.encrypt)
+
+    async def transact(
+        self, step: Step, fence: Fencing | None, change: Drafting, *, by_writes: bool = False
+    ) -> int:
+        """Draft `change` until it commits as `step`, and return the revision.
+
+        `by_writes` says that `change` runs the program's own code, so that the step's name says too little.
+        """
+        async with step:
+            if step.record is not None and (not by_writes or await rehearse(step, self.store, change)):
+                return step.record.version
+            return await self._commit(step, fence, change, None if by_writes else b"")
+
+    async def _commit(self, step: Step, fence: Fencing | None, change: Drafting, result: bytes | None) -> int:
         async for _ in Attempts(self.entropy):
             draft = Draft(self.store)
             if fence is not None:
                 draft.fences.append(fence)
-            result = await change(draft)
+            try:
+                await change(draft)
+            except Exception as error:
+                if result is None and not is_outage(error):
+                    await draft.end_unchanged(step)
+                raise
             await draft.prepare()
             try:
-                return await draft.commit(step, result or b"")
+                return await draft.commit(step, result)
             except Conflict as error:
                 if error.code != Conflict.code:
                     raise  # `Fenced` or `AlreadyExists`: no later attempt can succeed.

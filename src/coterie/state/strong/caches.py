@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Any, Generic, TypeVar, overload
 
+from ...kernel.executions import recorded
 from ...kernel.reading import follow
 from ...ports.context import current
 from ...ports.ranges import Count, Range, check_fields
@@ -56,7 +57,8 @@ class MapCache(Generic[V]):
         """
         binding = binding_of(self.mapping)
         stored = binding.locate(key)
-        entry = await self._contents(binding).get(stored)
+        read = partial(self._contents(binding).get, stored)
+        entry = await recorded(binding.named("get", stored), read, Entry | None)
         return default if entry is None else self.mapping.decode(entry)  # A copy that the caller may change.
 
     def _contents(self, binding: MapBinding[V]) -> _Contents:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Literal
 
 from ...errors import Conflict, InvalidArgument, Overloaded
-from ...kernel import Attempts, current_step
+from ...kernel import Attempts
+from ...kernel.executions import begin_step, recorded, recorded_scan
 from ...kernel.reading import pages
 from ...ports.context import current
 from ...ports.store import Check, Commit, Entry, Put, Store
@@ -60,20 +61,29 @@ class StrongCounter:
         async def change(draft: Draft) -> None:
             self.draft_add(draft, key, amount)
 
-        await binding_of(self.deltas).transact(await current_step(f"add {self.name}/{key}"), fence, change)
+        binding, prefix = self._locate(key, "write")
+        await binding.transact(begin_step(binding.named("add", prefix), str(amount)), fence, change)
 
     async def get(self, key: str) -> int:
         """Return the sum of all additions, including every one that was acknowledged before this call."""
-        return await self._total(*self._locate(key, "read"))
+        binding, prefix = self._locate(key, "read")
+        return int(await recorded(binding.named("get", prefix), partial(self._total, binding, prefix), str))
 
-    async def _total(self, binding: MapBinding[str], prefix: str) -> int:
+    async def _total(self, binding: MapBinding[str], prefix: str) -> str:
         deltas = await self._snapshot(binding, prefix, _PAGE)
         if len(deltas) > _COMPACT_EVERY:
             await self._compact_once(binding.store, prefix)
-        return self._sum(deltas)
+        return str(self._sum(deltas))
 
     async def scan(self, prefix: str = "") -> AsyncGenerator[tuple[str, int], None]:
         """Iterate over the keys that start with `prefix` and their sums. Like `get` for each key."""
+        binding = binding_of(self.deltas)
+        name = binding.named("scan", binding.locate_prefix(prefix))
+        async with aclosing(recorded_scan(name, partial(self._totals, prefix), str)) as totals:
+            async for key, total in totals:
+                yield key, int(total)
+
+    async def _totals(self, prefix: str) -> AsyncGenerator[tuple[str, str], None]:
         binding, last = binding_of(self.deltas), ""
         scope = binding.locate_prefix(prefix).removesuffix(prefix)
         async for page in pages(binding.store, scope + _escaped(prefix)):
@@ -91,7 +101,7 @@ class StrongCounter:
             draft.reads.update((each.key, each) for each in await self._snapshot(binding, prefix, _BATCH))
             draft.deletes.update(draft.reads)
 
-        await binding.transact(await current_step(f"delete {self.name}/{key}"), fence, change)
+        await binding.transact(begin_step(binding.named("delete", prefix)), fence, change)
 
     def _locate(self, key: str, action: Literal["read", "write"]) -> tuple[MapBinding[str], str]:
         binding = binding_of(self.deltas)
@@ -106,6 +116,7 @@ class StrongCounter:
                 hint="count in a smaller unit, such as cents",
             )
         binding, prefix = self._locate(key, "write")
+        draft.ask("add", prefix, str(amount), keys=self.deltas.encrypt)
         if stored := next((each for each in draft.puts if each.startswith(prefix)), None):
             amount += self._sum([Entry(stored, draft.puts[stored], 0)])
         else:

@@ -6,16 +6,27 @@ It knows keys and bytes as the Store has them. What they mean is up to `MapBindi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
+
+import msgspec
 
 from ...errors import InvalidArgument, LeaseLost
 from ...kernel import Retention, Step
-from ...ports.store import Check, Commit, Entry, Put, Range, Store, version_of
+from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
+from ...ports import Entropy
+from ...ports.codec.encryption import EncryptionKeys
+from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
 from .batches import read_many
+from .deadlines import without_deadline
 from .fencing import Fencing, all_of, commit_fenced, unapplied
 from .two_phase import Decision
 
-__all__ = ["Chore", "Draft"]
+__all__ = ["Chore", "Draft", "Rehearsal", "rehearse"]
+
+T = TypeVar("T")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_reads = msgspec.msgpack.Decoder(tuple[dict[str, tuple[bytes, int] | None], list[str]]).decode
 
 Chore: TypeAlias = Callable[["Draft"], Awaitable[object]]
 """Work that a write needs before its commit, but that cannot be done when the write is drafted."""
@@ -39,13 +50,32 @@ class Draft:
         """What to call when it is committed."""
         self.events: list[tuple[Put, Callable[[], None]]] = []
         """The write that publishes each event, and what to call when it is committed."""
+        self.asked: list[object] = []
+        """What the program has asked it to write, without ids and times. A replay knows it by this."""
+        self.keys: EncryptionKeys | None = None
+        """Those of a map that it writes, if any is encrypted."""
         self.ended = False
         """Whether the function of its transaction has ended."""
+        self._ids: list[str] = []
         self._chores: dict[object, tuple[Chore, ...]] = {}
 
     async def fetch(self, stored: str) -> Entry | None:
         """Return an entry, without adding it to `reads`."""
         return await unapplied(self.store.get(stored))
+
+    async def scan(self, prefix: str, limit: int) -> Page:
+        """Return the first entries below `prefix`, without adding them to `reads`."""
+        return await unapplied(self.store.scan(prefix, limit=limit))
+
+    def new_id(self, entropy: Entropy) -> str:
+        """Return a random id that the program may see. A rehearsal gets the same one."""
+        self._ids.append(entropy.identifier())
+        return self._ids[-1]
+
+    def ask(self, *what: object, keys: EncryptionKeys | None = None) -> None:
+        """Note a write as the program has asked for it."""
+        self.asked.append(what)
+        self.keys = self.keys or keys
 
     async def read_all(self, keys: Iterable[str]) -> None:
         """Add keys to `reads`, so that the commit checks them."""
@@ -117,23 +147,47 @@ class Draft:
         puts += [put for put, _ in self.events]
         return Commit(tuple(puts), tuple(sorted(self.deletes)), checks, ranges=tuple(self.ranges))
 
-    async def commit(self, step: Step | None, result: bytes = b"", decision: Decision | None = None) -> int:
-        """Commit, and record `result` as that of the `step`, if there is one. Return the revision."""
-        commit, fences = self.as_commit(decision), self.fences
-        if step is not None:
-            commit = await step.add_to(commit, result, "" if decision is None else decision.id)
-            fences = [*fences, step.owner]
-        fence = all_of(fences)
-        if commit.puts or commit.deletes:
-            try:
-                return await commit_fenced(self.store, commit, fence)
-            except LeaseLost:
-                for _, retention in self.leases.values():
-                    retention.forget()
-                raise
-        if fences or len(self.reads) > 1:
-            return await unapplied(commit_fenced(self.store, commit, fence))
-        return 0  # A single linearizable read needs no check: it was true when it was made.
+    async def commit(
+        self,
+        step: Step,
+        result: bytes | None = None,
+        decision: Decision | None = None,
+        *,
+        always: bool = False,
+    ) -> int:
+        """Commit as `step`, and return the revision. Unless `always`, a draft without writes is only checked.
+
+        A replay gets `result`. Without one, it drafts again on what this draft has read: see `rehearse`.
+        """
+        commit, send = self.as_commit(decision), self._send
+        if not (commit.puts or commit.deletes or always or step.is_final):
+            # A single linearizable read needs no check: it was true when it was made.
+            version = await unapplied(send(commit)) if self.fences or len(self.reads) > 1 else 0
+            await self.end_unchanged(step)
+            return version
+        if result is None and isinstance(step, RecordedStep):
+            reads = step.new_record(RecordKind.READ, self._encoded_reads())
+            writes = step.new_record(RecordKind.EFFECT, ask=_writes(step, self))
+            return await step.commit_as((reads, writes), commit, send)
+        return await step.commit(commit, send, result or b"", "" if decision is None else decision.id)
+
+    async def _send(self, commit: Commit) -> int:
+        try:
+            return await commit_fenced(self.store, commit, all_of(self.fences))
+        except LeaseLost:
+            for _, retention in self.leases.values():
+                retention.forget()
+            raise
+
+    async def end_unchanged(self, step: Step) -> None:
+        """End `step` without an effect. A replay gets the same result, or error, by drafting again."""
+        if isinstance(step, RecordedStep):
+            await step.saw(self._encoded_reads())
+
+    def _encoded_reads(self) -> bytes:
+        return _encode(
+            ({key: each and (each.value, each.version) for key, each in self.reads.items()}, self._ids)
+        )
 
     def notify(self) -> None:
         """Tell the topics, and whoever else has asked, that it is committed."""
@@ -141,3 +195,52 @@ class Draft:
             callback()
         for _, committed in self.events:
             committed()
+
+
+class _Unrecorded(BaseException):
+    """A rehearsal asks for an entry that the first run has not read. The program must not catch this."""
+
+
+class Rehearsal(Draft):
+    """A draft that reads what an earlier attempt has read, and is never committed."""
+
+    def __init__(self, store: Store, recorded: bytes) -> None:
+        super().__init__(store)
+        reads, ids = _decode_reads(recorded)
+        self._recorded_ids = iter(ids)
+        for key, found in reads.items():
+            self.reads[key] = found and Entry(key, without_deadline(found[0]), found[1])
+
+    def new_id(self, entropy: Entropy) -> str:
+        return next(self._recorded_ids, "")
+
+    async def fetch(self, stored: str) -> Entry | None:
+        raise _Unrecorded
+
+    async def scan(self, prefix: str, limit: int) -> Page:
+        entries = (entry for key, entry in sorted(self.reads.items()) if entry and key.startswith(prefix))
+        return Page(tuple(entries), 0, more=False)
+
+
+async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]]) -> tuple[T] | None:
+    """Replay a step whose record says what its draft has read: call `run` on that, and match its writes.
+
+    A closure has no digest, so this is how to tell whether it does what it did before (rule 1). Returns the
+    result in a tuple, or None if the step has yet to be done.
+    """
+    if not isinstance(step, RecordedStep) or step.record is None:
+        return None
+    draft = Rehearsal(store, step.answer)
+    try:
+        result = (await run(draft),)
+    except _Unrecorded:
+        draft.ask("something that depends on another entry")
+        result = None
+    if not draft.asked or await step.execution.recall(_writes(step, draft)) is not None:
+        return result
+    step.reopen()
+    return None
+
+
+def _writes(step: RecordedStep, draft: Draft) -> Ask:
+    return Ask(f"the writes of {step.ask.name}", digest_of(draft.asked), draft.keys)

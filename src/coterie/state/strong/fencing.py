@@ -8,11 +8,10 @@ from typing import Protocol, TypeAlias, TypeVar
 import msgspec
 
 from ...errors import Conflict, Fenced, Outcome, Unavailable
-from ...kernel import current_step
 from ...ports.context import current, note_failure
-from ...ports.store import ABSENT, Check, Commit, Fence, Store, version_of
+from ...ports.store import Check, Commit, Fence, Store, version_of
 
-__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "commit_step", "unapplied"]
+__all__ = ["Fencing", "HeldLease", "all_of", "commit_fenced", "unapplied"]
 
 T = TypeVar("T")
 
@@ -59,20 +58,6 @@ def all_of(leases: Sequence[Fencing]) -> Fencing | None:
     return _Several(checks, fences)
 
 
-async def commit_step(store: Store, commit: Commit, name: str) -> int:
-    """Commit, and within an execution only once; return the revision.
-
-    `name` says in the journal of the execution what the commit does.
-    """
-    step = await current_step(name)
-    if step is None:
-        return await commit_fenced(store, commit, None)
-    if step.result is None:
-        return await commit_fenced(store, await step.add_to(commit), step.owner)
-    current().acted = True
-    return step.version
-
-
 async def commit_fenced(store: Store, commit: Commit, fence: Fencing | None) -> int:
     """Commit under `fence`; raise `Fenced` if that is why it is refused, `Conflict` for other checks."""
     try:
@@ -101,12 +86,6 @@ async def _commit(store: Store, commit: Commit, fence: Fencing) -> int:
                 # The commit was refused; only the reason is unknown.
                 unavailable.outcome = Outcome.NOT_APPLIED
                 raise
-            if version != check.version == ABSENT:
-                raise Unavailable(
-                    "an earlier attempt, whose answer was lost, has done this step meanwhile",
-                    hint="run it again: it returns what was recorded",
-                    outcome=Outcome.NOT_APPLIED,
-                ) from error
             if version != check.version:
                 raise Fenced(
                     f"the lease with the token {check.version} is over: the writer no longer holds it",

@@ -13,9 +13,10 @@ from typing import Any
 
 from ...errors import Conflict
 from ...kernel import Step
+from ...ports.context import current
 from ...ports.store import ABSENT, Entry, Store
 from .draft import Draft
-from .transactions import RUNNING, Transaction, Transactional, TransactionBinding
+from .transactions import Transaction, Transactional, TransactionBinding, no_effects
 
 __all__ = ["GroupMember", "NeedsOwnCommit", "TransactionGroup"]
 
@@ -58,14 +59,14 @@ class GroupMember(Transaction):
 
     async def run(self, function: Callable[[Any, Transaction], Awaitable[None]], argument: Any) -> None:
         """Run `function(argument, txn)`. Raises `NeedsOwnCommit`, even if the function catches that."""
-        RUNNING.set(self.draft)
+        scope = current().execution = no_effects()
         try:
             await function(argument, self)
         except Exception:
             if not self.draft.refused:
                 raise
         finally:
-            self.draft.ended = True
+            self.draft.ended = scope.is_over = True
         if self.draft.refused:
             raise NeedsOwnCommit
         await self.draft.prepare()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import partial
 from typing import Generic, TypeVar
 
 from ...errors import CorruptData, InvalidArgument, Unsupported
+from ...kernel.executions import recorded_scan, recording
 from ...ports.context import current
 from . import terms
 from .binding import binding_of
@@ -75,7 +77,22 @@ class Index(IndexDefinition[V], Generic[K, V]):
         """Yield the entries with the term `low`, or with one from `low` up to `high`."""
         if limit is not None and (type(limit) is not int or limit < 0):
             raise InvalidArgument(f"limit must be a whole number of 0 or more, not {limit!r}")
-        scope = binding_of(self.mapping).locate_prefix("")
-        async with aclosing(current().bindings[Catalog].index(self).lookup(scope, low, high, limit)) as items:
-            async for item in items:
-                yield item
+        mapping, binding = self.mapping, binding_of(self.mapping)
+        scope = binding.locate_prefix("")
+        lookup = partial(current().bindings[Catalog].index(self).lookup, scope, low, high)
+        if recording() is None:
+            async with aclosing(lookup(limit)) as items:
+                async for item in items:
+                    yield item
+            return
+
+        async def encoded() -> AsyncGenerator[tuple[str, tuple[bytes, int]], None]:
+            async with aclosing(lookup(limit)) as items:
+                async for item in items:
+                    yield item.key, (mapping.codec.encode(item.value), item.version)
+
+        name = binding.named(f"find {self.name} in", scope)
+        found = recorded_scan(name, encoded, tuple[bytes, int], low, high, limit=limit, keys=mapping.encrypt)
+        async with aclosing(found):
+            async for key, (value, version) in found:
+                yield Item(key, mapping.codec.read(value), version)

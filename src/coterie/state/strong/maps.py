@@ -190,18 +190,15 @@ class StrongMap(MapValues[V]):
         owner = binding.prefix.removeprefix(binding.root)  # Observers see keys with their tenant.
         with binding.operations.begin("scan", self.name, (owner + prefix, limit)) as operation:
             while left is None or left > 0:
-                page = await binding.store.scan(
-                    start, after=after, limit=_PAGE if left is None else min(_PAGE, left)
-                )
-                for entry, value in self.readable(await binding.all_unexpired(page.entries)):
+                entries, after = await binding.page(start, after, _PAGE if left is None else min(_PAGE, left))
+                for entry, value in self.readable(entries):
                     item = Item(entry.key[skipped:], value, entry.version)
                     if observed:
                         operation.progress(Item(owner + item.key, value, entry.version))
                     yield item
                     left = None if left is None else left - 1
-                if not page.more:
+                if not after:
                     return
-                after = page.entries[-1].key
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V], None]:
         """Yield each change of the keys that start with `prefix`, beginning with the entries that exist.

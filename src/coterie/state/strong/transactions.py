@@ -8,9 +8,10 @@ store checks and writes in one atomic commit, so committed transactions are stri
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Awaitable, Callable, Mapping, Set
-from contextvars import ContextVar
 from functools import partial
+from types import ModuleType
 from typing import (
     Any,
     Concatenate,
@@ -18,6 +19,7 @@ from typing import (
     ParamSpec,
     Protocol,
     TypeVar,
+    cast,
     overload,
 )
 
@@ -30,10 +32,20 @@ from ...kernel import (
     Operation,
     Operations,
     SelfRecording,
+)
+from ...kernel.executions import (
+    NoEffects,
+    RecordedStep,
+    RecordKind,
+    Scope,
     Step,
-    current_step,
+    begin_step,
+    is_outage,
+    recording,
+    within_scope,
 )
 from ...ports.codec import UNENCODABLE, Codec, result_codec
+from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import current
 from ...ports.entropy import Entropy
 from ...ports.external import GivenHeaders
@@ -41,13 +53,13 @@ from ...ports.participant import Branch, SqlConnection
 from ...ports.store import Entry, Page, Put, Range, Store, version_of
 from .binding import MapBinding, binding_of
 from .counters import StrongCounter
-from .draft import Chore, Draft
+from .draft import Chore, Draft, rehearse
 from .fencing import Fencing, unapplied
 from .maps import StrongMap
 from .two_phase import Coordinator, Database
 from .values import Item, MapValues
 
-__all__ = ["RUNNING", "Transaction", "TransactionBinding", "Transactional", "in_transaction"]
+__all__ = ["Transaction", "TransactionBinding", "Transactional", "no_effects"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -60,8 +72,7 @@ H_co = TypeVar("H_co", covariant=True)
 
 
 _MAX_SCANNED = 10_000
-RUNNING: ContextVar[Draft] = ContextVar("coterie_transaction")
-"""The draft of the transaction whose function the running code belongs to, or has belonged to."""
+_CONSTANT = (Database, MapValues, ModuleType, SelfRecording, StrongCounter, type)
 
 
 class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +87,9 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
 
 class Publishable(Protocol[E_contra]):
     """Where a transaction can publish events: a topic."""
+
+    name: str
+    encrypt: EncryptionKeys | None
 
     def staged(
         self, event: E_contra, key: str | bytes | None, headers: GivenHeaders
@@ -152,7 +166,7 @@ class Transaction:
         # Entries that it has deleted do not count, nor those that it cannot read: so read as many more.
         wanted = limit + len(draft.deletes)
         while True:
-            page = await unapplied(draft.store.scan(start, limit=wanted))
+            page = await draft.scan(start, wanted)
             if await binding.all_unexpired(page.entries) != list(page.entries):
                 continue  # It has deleted expired entries.
             last = page.entries[-1].key if page.more else ""
@@ -186,12 +200,14 @@ class Transaction:
         of the program knows. `ttl_s` is as for `StrongMap.put`.
         """
         binding = self._binding(mapping)
-        binding.draft_put(self.draft, binding.locate(key, "write"), value, ttl_s)
+        binding.draft_put(self.draft, stored := binding.locate(key, "write"), value, ttl_s)
+        self.draft.ask("put", stored, value, ttl_s, keys=mapping.encrypt)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` at the commit, if there is one."""
         binding = self._binding(mapping)
-        binding.draft_delete(self.draft, binding.locate(key, "write"))
+        binding.draft_delete(self.draft, stored := binding.locate(key, "write"))
+        self.draft.ask("delete", stored)
 
     def add(self, counter: StrongCounter, key: str, amount: int = 1) -> None:
         """Add to a counter at the commit. This reads nothing, so it never makes the transaction run again."""
@@ -217,6 +233,7 @@ class Transaction:
             self.draft.events.append(topic.staged(event, key, headers))
         else:
             self.draft.defer(object(), topic.delayed(event, after_s, key, headers))
+        self.draft.ask("publish", topic.name, event, after_s, key, keys=topic.encrypt)
 
     def start(self, workflow: Startable[P, H], /, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start a run if the transaction commits, and only then. Return its handle, for after the commit.
@@ -290,12 +307,17 @@ class _Branches:
                 draft.check_open()
         return self._begun[database.name].connection
 
-    async def commit(self, name: str, draft: Draft, step: Step | None, result: bytes) -> None:
+    @property
+    def are_used(self) -> bool:
+        """Whether the transaction has used another database."""
+        return bool(self._begun)
+
+    async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
         """Commit together with `draft`, whose commit decides what becomes of the other databases."""
         if self._coordinator is None or not self._begun:
             await draft.commit(step, result)
         else:
-            decide = partial(draft.commit, step, result)
+            decide = partial(draft.commit, step, result, always=step.keeps_answers)
             await self._coordinator.commit(name, self._begun, draft.unchanged(), decide)
 
     def meaning(self, error: Exception) -> Exception:
@@ -320,9 +342,35 @@ async def _saw_one_state(draft: Draft) -> bool:
     return True
 
 
-def in_transaction() -> bool:
-    """Return whether the running code belongs to the function of a transaction."""
-    return (draft := RUNNING.get(None)) is not None and not draft.ended
+def no_effects(after: Scope | None = None) -> NoEffects:
+    """Return the scope for the function of a transaction."""
+    return NoEffects(
+        "a transaction has no effects but its commit, since it may run again or fail",
+        "use txn.put, txn.publish, txn.start or txn.signal; or do this after the transaction",
+        after,
+    )
+
+
+def _captures(function: object) -> bool:
+    """Return whether a function depends on anything but its arguments, handles, and what a module holds."""
+    function = inspect.unwrap(cast("Callable[..., object]", function))
+    if not inspect.isfunction(function):
+        return True
+    try:
+        held = [cell.cell_contents for cell in function.__closure__ or ()]
+    except ValueError:  # A cell is still empty.
+        return True
+    return not all(isinstance(each, _CONSTANT) or hasattr(each, "staged") for each in held)
+
+
+async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
+    """Run the function of a transaction. It may have no effects but through `txn`, which ends with it."""
+    scope = no_effects(None if step.is_final else current().execution)
+    try:
+        with within_scope(scope):
+            return await run(txn)
+    finally:
+        txn.draft.ended = scope.is_over = True
 
 
 class Transactional(SelfRecording, Generic[P, R]):
@@ -344,14 +392,44 @@ class Transactional(SelfRecording, Generic[P, R]):
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         bound = current().bindings[TransactionBinding]
-        step = await current_step(f"transaction {self.name}")
-        if step is not None and step.result is not None:
-            if step.global_id:
-                await current().bindings[GlobalTransactions].conclude(step.global_id)
-            recorded: R = self._results().decode(step.result)
-            return recorded
-        with bound.operations.begin("transaction", self.name, self) as operation:
-            return await self._run(bound, operation, step, *args, **kwargs)
+        step = begin_step(f"transaction {self.name}", *self._identity(args, kwargs))
+
+        def run(txn: Transaction) -> Awaitable[R]:
+            return self.function(txn, *args, **kwargs)
+
+        async with step:
+            if step.record is not None and (replayed := await self._replay(bound, step, run)):
+                return replayed[0]
+            with bound.operations.begin("transaction", self.name, self) as operation:
+                return await self._run(bound, operation, step, run)
+
+    def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
+        """Return what tells this call from others.
+
+        Defaults count: a loop may have captured a value in one.
+        """
+        if recording() is None:
+            return ()
+        return args, kwargs, getattr(self.function, "__defaults__", None)
+
+    async def _replay(
+        self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
+    ) -> tuple[R] | None:
+        """Return the result of an earlier attempt in a tuple, or raise its error.
+
+        None if there is neither.
+        """
+        if step.record is not None and step.record.kind is RecordKind.EFFECT:
+            if step.record.global_id:
+                await current().bindings[GlobalTransactions].conclude(step.record.global_id)
+            return (self._results().decode(step.record.answer),)
+        branches = _Branches(bound.coordinator)
+        try:
+            return await rehearse(
+                step, bound.store, lambda draft: _drafted(step, Transaction(draft, branches), run)
+            )
+        finally:
+            await branches.close()
 
     def _results(self) -> Codec[Any]:
         """Return how results are recorded in the journal of an execution: by the annotation."""
@@ -371,25 +449,23 @@ class Transactional(SelfRecording, Generic[P, R]):
         self,
         bound: TransactionBinding,
         operation: Operation,
-        step: Step | None,
-        *args: P.args,
-        **kwargs: P.kwargs,
+        step: Step,
+        run: Callable[[Transaction], Awaitable[R]],
     ) -> R:
         async for _ in Attempts(bound.entropy):
             draft, branches = Draft(bound.store), _Branches(bound.coordinator)
             txn = Transaction(draft, branches)
-            RUNNING.set(draft)
+            returned = False
             try:
-                try:
-                    result = await self.function(txn, *args, **kwargs)
-                finally:
-                    draft.ended = True
+                result, returned = await _drafted(step, txn, run), True
                 await draft.prepare()
             except Exception as error:
                 # The function may have raised because it read a mix of two states, which never existed
                 # (Guerraoui and Kapałka, "On the Correctness of Transactional Memory", 2008).
                 if await _saw_one_state(draft):
                     meaning = branches.meaning(error)
+                    if meaning is error and not returned and not is_outage(error):
+                        await draft.end_unchanged(step)
                     if meaning is error:
                         raise
                     if not isinstance(meaning, Conflict):
@@ -405,9 +481,12 @@ class Transactional(SelfRecording, Generic[P, R]):
             hint="read fewer shared keys, or spread the writes over several keys",
         )
 
-    async def _commit(self, draft: Draft, branches: _Branches, step: Step | None, result: R) -> bool:
+    async def _commit(self, draft: Draft, branches: _Branches, step: Step, result: R) -> bool:
         """Commit, within an execution with the `result`. Return false if the function has to run again."""
-        recorded = b"" if step is None else self._encode(result)
+        # What it did in another database cannot be rehearsed, so then its arguments have to say what it is.
+        by_writes = isinstance(step, RecordedStep) and (_captures(self.function) or not step.ask.digest)
+        by_writes = by_writes and not branches.are_used
+        recorded = self._encode(result) if step.keeps_answers and not by_writes else None
         try:
             await branches.commit(self.name, draft, step, recorded)
         except Conflict as error:

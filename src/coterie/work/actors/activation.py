@@ -17,22 +17,21 @@ from msgspec.structs import replace
 from ...errors import (
     CallCycle,
     CoterieError,
-    Fenced,
     InvalidArgument,
     KeyReused,
-    LeaseLost,
     Outcome,
     Overloaded,
     outcome_of,
 )
+from ...kernel.executions import EFFECT, StepRecord, is_cancelled, is_panic, read_record
 from ...kernel.sessions.session import Sessions
 from ...ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
-from ...ports.store import ABSENT, Entry, version_of
+from ...ports.store import ABSENT, Entry, Put, version_of
 from ...ports.wire import Failure
 from .detector import DeadlockDetector
 from .effects import Timer
 from .mailbox import Mailbox
-from .records import Interrupted, Moved, Reply, encode, read_reply
+from .records import REPLY, Interrupted, Moved, Reply, encode, read_reply
 from .recovery import Unfinished, find_unfinished
 from .saving import Saver
 from .stored import StoredActor
@@ -99,34 +98,35 @@ class Activation:
             return await self._execute(turn, here)
         finally:
             self.pending -= 1
-            self.mailbox.release(turn)
+            if not turn.resumed:
+                self.mailbox.release(turn)
 
     async def _execute(self, turn: Turn, here: Call) -> bytes:
         if self._ended or not self.actor.partition.is_owned():
             raise self._moved()
         method, instance, reply, failure = turn.method, self._instance, b"", None
         codec = self._resources.spec.states.codec
-        here.execution, turn.instance = turn, instance
+        here.execution, here.work, turn.instance = turn, turn, instance
         if method.awaits:
             _join_chain(turn, here)
             turn.prepare_intent(here)
         try:
             reply = method.spec.result.encode(await method.call(instance, *turn.arguments))
+            if turn.execution is not None:
+                await turn.execution.end()
             state = codec.encode(instance.state)
+            here.execution = None
             if state != self._state or not turn.first or turn.effects or method.awaits:
                 self._stage(turn, state, reply)
-        except BaseException as error:
+        except BaseException as error:  # noqa: BLE001 - the program's own
             instance.state = codec.decode(self._state)
             self._state = codec.encode(instance.state)  # A set may have another order now.
-            if turn.intent is not None and turn.intent.survives(error):
-                self._interrupt(error)
-            if not isinstance(error, Exception):
-                raise
-            self._failed(turn, failure := error)
-            if reply and here.acted and isinstance(error, CoterieError):
-                error.outcome = Outcome.UNKNOWN  # Its state was refused, but it has done other things.
+            here.execution = turn.execution  # A task that the method has left must not act unrecorded.
+            failure = await self._failed(turn, error)
+            if reply and here.acted and isinstance(failure, CoterieError):
+                failure.outcome = Outcome.UNKNOWN  # Its state was refused, but it has done other things.
         finally:
-            here.execution, turn.instance = None, None
+            turn.instance = None
         if self._saver is None:
             turn.read = self.actor.version
         else:  # A read or an error waits too: it may be based on changes that are not saved yet.
@@ -146,7 +146,7 @@ class Activation:
             raise self._moved()
         codec, reader = self._resources.spec.states.codec, copy.copy(self._instance)
         reader.state, turn.read = codec.decode(self.actor.saved), self.actor.version
-        before, here.execution = codec.encode(reader.state), turn
+        before, here.execution = codec.encode(reader.state), turn.refusal
         _join_chain(turn, here)
         result = await turn.method.call(reader, *turn.arguments)
         if codec.encode(reader.state) != before:
@@ -221,7 +221,11 @@ class Activation:
         if not turn.replies:
             return None
         entry = await self.actor.get(self._resources.spec.keys.replies + turn.id)
-        return None if entry is None else self._replay(turn, read_reply(self.actor.unseal(entry.value)))
+        kept = None if entry is None else entry.value
+        if kept is None and turn.caller is not None and turn.caller.resent:  # The caller keeps its own copy.
+            entry = await self.actor.get(turn.caller.prefix + REPLY)
+            kept = None if entry is None else read_record(entry.value).result
+        return None if kept is None else self._replay(turn, read_reply(self.actor.unseal(kept)))
 
     async def _activate(self, turn: Turn, here: Call) -> None:
         resources, spec, unfinished = self._resources, self._resources.spec, None
@@ -263,14 +267,10 @@ class Activation:
             resources.spawn(self._resume(unfinished))
 
     async def _resume(self, unfinished: Unfinished) -> None:
-        turn, message = unfinished.turn, unfinished.message
+        turn = unfinished.turn
         try:
             with self._resources.logging_failure(f"finishing {self.actor.name}.{turn.method.name}"):
-                await unfinished.begin()
-                try:
-                    await self.run_own(turn, unfinished.record.seen, message.principal, message.timeout_s)
-                finally:
-                    await unfinished.report_divergence()
+                await unfinished.attempt(self.run_own)
         finally:
             if not unfinished.intent.finished:
                 self.passivate("failed")
@@ -306,6 +306,8 @@ class Activation:
                 self._instance.state, None if deleted else newer, self.actor.key
             )
             writes[self.actor.key], newer = value, newer and Entry(self.actor.key, value, ABSENT)
+        if (writes or (effects and effects.timers)) and (refusal := turn.refusal) is not None:
+            raise refusal.refusal()
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
         if writes or (turn.replies and not turn.first):
             record = (
@@ -320,6 +322,8 @@ class Activation:
                 self._set_timer(name, timer)
 
     def _save(self, turn: Turn, state: bytes, writes: dict[str, bytes | None], reply: bytes | None) -> None:
+        if reply is not None and turn.caller is not None and turn.caller.prefix and turn.changes(writes):
+            turn.copy = Put(turn.caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)))
         saver = self._saver or Saver(self.actor, self._saving_ended)
         saver.add(turn, state, writes, reply)
         self._saver = saver
@@ -329,31 +333,39 @@ class Activation:
         if not saved:
             self.passivate("failed")
 
-    def _interrupt(self, error: BaseException) -> NoReturn:
+    def _interrupt(self, turn: Turn, error: BaseException) -> NoReturn:
         """Leave a turn to the next activation, and raise what its caller should see."""
+        if turn.resumed:
+            raise error
         self.passivate("failed")
-        if isinstance(error, Fenced | LeaseLost):
-            self._resources.forget_leases()
-            raise Interrupted(f"a step of {self.actor.name} was refused: {error}") from error
-        if isinstance(error, CoterieError):
-            error.outcome = Outcome.UNKNOWN
-        raise error
+        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            raise error
+        raise Interrupted(f"{self.actor.name} has yet to finish the message: {error!r}") from error
 
-    def _failed(self, turn: Turn, error: Exception) -> None:
-        """End a turn whose method has raised `error`. Record the error if it is an answer."""
+    async def _failed(self, turn: Turn, raised: BaseException) -> Exception:
+        """End a turn whose method has failed, and return its error. Record that if it is an answer."""
         errors, record, turn.effects = self._resources.errors, None, None
-        if isinstance(error, Fenced | LeaseLost) and turn.execution is not None and turn.first:
-            self._interrupt(error)
+        try:
+            error, is_unfinished = await turn.conclude(raised)
+        except asyncio.CancelledError as cancelled:
+            error, is_unfinished = cancelled, turn.intent is not None and turn.intent.sent
+        if is_unfinished:
+            self._interrupt(turn, error)
+        if is_panic(error):
+            error = RuntimeError(f"{turn.method.spec.target} has raised {error!r}")
+        if not isinstance(error, Exception):
+            raise error
         turn.finish_intent()
         writes = turn.open_effects().writes
-        is_answer = errors.find(error) and outcome_of(error) is Outcome.UNKNOWN
-        if turn.replies and is_answer and (writes or not turn.first):
+        is_answer = errors.find(error) and outcome_of(error) is Outcome.UNKNOWN and (writes or not turn.first)
+        if turn.replies and (is_answer or turn.has_effects):
             sent = errors.to_failure(error)
             fields = sent.code, sent.message, sent.hint, sent.outcome
             record = self.actor.seal(encode(Reply(turn.digest, sent.detail, fields, save_session())))
         if writes or record:
             fits = len(record or b"") <= self._resources.limits.max_value_bytes
             self._save(turn, self._state, writes, record if fits else None)
+        return error
 
     # What the actor does by itself.
 
@@ -437,4 +449,4 @@ class Activation:
 def _join_chain(turn: Turn, here: Call) -> None:
     """Let the calls that `turn` makes say that it waits for them."""
     callers = (*turn.callers, turn.label)
-    here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers)
+    here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers, caller=None)

@@ -53,7 +53,7 @@ class ActorBlock(Block):
         self.events: Counter = Counter(
             "coterie_actor_events_total",
             "Events of actors: activated; passivated as idle, evicted, moved or failed; duplicate, cycle, "
-            "overloaded, reminded, reminder_failed, resumed, diverged, abandoned.",
+            "overloaded, reminded, reminder_failed, resumed, diverged, parked.",
             ("actor", "event"),
         )
         self._groups: Groups | None = None
@@ -78,9 +78,7 @@ class ActorBlock(Block):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return (
-            config.replies_s if entry.key.startswith((f"{app}/actor/reply/", f"{app}/actor/step/")) else 0.0
-        )
+        return config.replies_s if entry.key.startswith(f"{app}/actor/reply/") else 0.0
 
     async def open(self) -> None:
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)

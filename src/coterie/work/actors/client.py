@@ -18,7 +18,6 @@ from ...calls.services.remote import Pending, Remote
 from ...calls.services.routing import Peer
 from ...errors import CallCycle, CoterieError, Outcome, Unavailable
 from ...kernel import Channels
-from ...kernel.execution import before_effect
 from ...kernel.membership import MembershipBlock
 from ...ports.background import backoff_s, wait_at_most
 from ...ports.context import CURRENT, Call, Metadata
@@ -80,7 +79,7 @@ class ActorRemote(Remote):
         """Send a message, whose first argument is the key, and return its result."""
         path = self._spec.path(args[0] if args else kwargs[KEY])
         sent = plan.method.encode_call(args, kwargs)
-        metadata = await self._metadata(plan, path, here)
+        metadata = self._metadata(plan, path, here)
         plan.budget.fresh += 1
         until, values = (
             min(deadline, self._time() + RETRY_WINDOW_S) - _LAST_ATTEMPT_S,
@@ -90,17 +89,13 @@ class ActorRemote(Remote):
             _Delivery(plan, *sent, metadata, deadline, until, values=values, here=here, path=path)
         )
 
-    async def _metadata(self, plan: MethodPlan, path: str, here: Call) -> Metadata:
-        """Identify a message. Within an execution, it gets the same identity whenever the code runs again."""
-        metadata, key, execution = here.metadata or Metadata(), here.key, here.execution
+    def _metadata(self, plan: MethodPlan, path: str, here: Call) -> Metadata:
+        """Identify a message."""
+        metadata = here.metadata or Metadata()
         target = f"{plan.method.target}/{path}"
         if len(metadata.callers) >= _MAX_DEPTH:
             raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
-        if not self._spec.method(plan.method.name).reentrant:
-            await before_effect(here)
-        if key is None and execution is not None:
-            key = execution.key(target)
-        return replace(metadata, message=self._new_id(), idempotency_key=key, retry=0)
+        return replace(metadata, message=self._new_id(), idempotency_key=here.key, retry=0)
 
     async def _request_here(self, call: Pending, inner: Call) -> Any:
         dispatcher = self._services.dispatcher

@@ -41,8 +41,6 @@ class Effects:
         """By key in the Store. None deletes the entry."""
         self.check: Check | None = None
         """The reminder that the turn runs for."""
-        self.abandoned: bool = False
-        """See `Reminder.abandoned`."""
         self.due: dict[str, float] = {}
         self.timers: dict[str, Timer | None] = {}
         self.on_commit: list[Callable[[], None]] = []
@@ -60,15 +58,13 @@ class Effects:
         """Return the effects that delete or advance the reminder in `entry`."""
         reminder = read_reminder(entry.value)
         body, effects = actor.unseal(reminder.body), cls(actor, reminder.turn_id)
-        effects.abandoned, effects.check = reminder.abandoned, Check(entry.key, entry.version)
+        effects.check = Check(entry.key, entry.version)
         if reminder.every_s is None:
             effects.writes[entry.key] = None
         else:  # Skip the periods that were missed.
             periods = 1 + (actor.resources.clock.time() - reminder.due) // reminder.every_s
             due, sealed = reminder.due + max(1, periods) * reminder.every_s, actor.seal(body)
-            following = replace(
-                reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="", abandoned=False
-            )
+            following = replace(reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="")
             effects.set_reminder(entry.key, following)
         return effects
 

@@ -119,7 +119,13 @@ class Host:
             if sent.idempotency_key is not None:
                 who = sent.principal and sent.principal.identity
                 turn.id = derived_id(method.spec.target, path, who, sent.idempotency_key)
-                turn.first, turn.digest = False, method.spec.digest(arguments)
+                if (
+                    sent.caller is not None and sent.caller.prefix
+                ):  # An execution has made the key for this call.
+                    turn.first, turn.replies = turn.first and not sent.caller.resent, True
+                else:
+                    turn.first, turn.digest = False, method.spec.digest(arguments)
+            turn.caller = sent.caller
             return activation.run_observed(turn, here) if self._observed else activation.run(turn, here)
 
         return receive

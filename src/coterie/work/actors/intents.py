@@ -2,36 +2,34 @@
 
 Before its first such effect, a turn records its intent: the message itself. The commit that ends the turn
 deletes the record. An activation that finds one runs that message before any other, on the same state, and
-the journal skips the effects that it already had. The record is a reminder, so it also wakes the actor.
+the journal replays what it has already done. The record is a reminder, so it also wakes the actor.
 """
 
 from __future__ import annotations
 
 import asyncio
 
-from msgspec.structs import replace
-
-from ...errors import Conflict, DeadlineExceeded, Fenced, LeaseLost, Overloaded, TooLarge, Unavailable
+from ...errors import Conflict, TooLarge, Unavailable
 from ...kernel.partitions.groups import Replaced
 from ...ports.context import save_session
-from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from ...ports.store import ABSENT, Check, Commit, Put
 from .effects import Effects
-from .records import Interrupted, Message, Reminder, encode, read_reminder
+from .records import Interrupted, Message, Reminder, encode
 from .stored import StoredActor
 
 __all__ = ["Intent", "commit_intent"]
-
-_TRANSIENT = (asyncio.CancelledError, DeadlineExceeded, Fenced, LeaseLost, Overloaded, Unavailable)
 
 
 class Intent:
     """The record of a turn that must be finished once it has had an outside effect."""
 
-    def __init__(self, actor: StoredActor, message: Message) -> None:
-        self.sent: bool = False
+    def __init__(self, actor: StoredActor, message: Message, *, recorded: bool = False) -> None:
+        self.sent: bool = recorded
         """Whether the Store may have the record."""
-        self.recorded: bool = False
+        self.recorded: bool = recorded
         """Whether it certainly has."""
+        self.is_ending: bool = False
+        """Whether the turn has ended, and its commit is to delete the record."""
         self.finished: bool = False
         """Whether the commit that ends the turn has deleted the record."""
         self._actor = actor
@@ -47,13 +45,7 @@ class Intent:
                 await self._write(Reminder(id_, actor.path, target, body, now, seen=save_session()))
             self._check_recorded()
 
-    async def count_attempt(self, entry: Entry) -> None:
-        """Write the record in `entry` again with one more failure, or raise `Interrupted`."""
-        found = read_reminder(entry.value)
-        counted = replace(found, failures=found.failures + 1, error=Interrupted.__name__)
-        await self._write(counted, Check(entry.key, entry.version))
-
-    async def _write(self, record: Reminder, *checks: Check) -> None:
+    async def _write(self, record: Reminder) -> None:
         actor, resources, value = self._actor, self._actor.resources, encode(record)
         if len(value) > resources.limits.max_value_bytes:
             raise TooLarge(
@@ -64,7 +56,7 @@ class Intent:
         self.sent = True
         actor.partition.unfinished.add(actor.path)
         unanswered = Check(resources.spec.keys.replies + record.id, ABSENT)
-        checks += Check(actor.key, actor.version), unanswered
+        checks = Check(actor.key, actor.version), unanswered
         await commit_intent(actor, Commit((Put(actor.unfinished_key, value),), (), checks))
         self.recorded = True
 
@@ -72,16 +64,10 @@ class Intent:
         if not self.recorded:  # The method has caught the error of the first attempt.
             raise Interrupted(f"{self._actor.name} could not record its message")
 
-    def survives(self, error: BaseException) -> bool:
-        """Return whether the turn must run again after `error`, rather than end with it."""
-        if isinstance(error, BaseExceptionGroup):
-            return any(map(self.survives, error.exceptions))
-        transient = isinstance(error, _TRANSIENT) and not self._actor.resources.errors.find(error)
-        return self.sent and (transient or not self.recorded)
-
     def finish(self, effects: Effects) -> None:
         """Add the deletion of the record to the effects of its turn."""
         self._check_recorded()
+        self.is_ending = True
         effects.writes[self._actor.unfinished_key] = None
         effects.on_commit.append(self._forget)
 

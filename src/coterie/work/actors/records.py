@@ -4,12 +4,13 @@ map/<type>/<path>                                the state; the path is the key,
 actor/group/...                                  plans and owners of partitions, as for consumer groups
 actor/reminder/<type>/<partition>/<path>/<name>  a `Reminder`, or the record of an unfinished `Message`
 actor/reply/<message id>                         a `Reply`; it expires
-actor/step/<message id>/<number>                 what a message has changed through handles; it expires
+actor/step/<message id>/...                      the pages of a message's execution, until it has ended
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable
 from zlib import crc32
 
@@ -17,13 +18,15 @@ import msgspec
 
 from ...calls.services.outcomes import Redirect
 from ...errors import Outcome, Unavailable
+from ...kernel.executions import Again, Failed
 from ...kernel.names import quoted
 from ...kernel.partitions.keys import GroupKeys
 from ...ports.codec import record_decoder
-from ...ports.context import Principal
+from ...ports.context import Caller, Principal
 
 __all__ = [
     "PARTITIONS",
+    "REPLY",
     "RETRY_WINDOW_S",
     "UNFINISHED",
     "ActorKeys",
@@ -45,6 +48,8 @@ PARTITIONS = 64
 """Per actor type. All nodes and all stored reminders depend on this number, so it is not a setting."""
 RETRY_WINDOW_S = 120.0
 """For how long a client resends a message. Replies to messages without a key are kept twice as long."""
+REPLY = "reply"
+"""In the journal of an execution that has sent a message: its reply, if the message has changed something."""
 UNFINISHED = "unfinished-message"
 """The name of the reminder that records an actor's unfinished message. No method can have this name."""
 
@@ -71,6 +76,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timeout_s: float
     reminder: str
     """The key of the reminder that it runs for, if any."""
+    caller: Caller | None = None
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -101,8 +107,8 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The type of the last error. Its message is only logged, since it may hold data."""
     seen: str = ""
     """The causal context in which it was set."""
-    abandoned: bool = False
-    """Whether recovery has given up on this run. It is still retried, but no longer blocks the actor."""
+    parked: bool = False
+    """Whether it has given up, and waits for a person. A parked message keeps its actor."""
 
     @property
     def turn_id(self) -> str:
@@ -112,7 +118,20 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     @property
     def next_attempt(self) -> float:
         """When to run it."""
-        return max(self.due, self.retry_at)
+        return math.inf if self.parked else max(self.due, self.retry_at)
+
+    def after(self, verdict: Again | Failed, now: float) -> Reminder:
+        """Return it as operators should see it after a failed attempt.
+
+        The count that decides is the journal's.
+        """
+        return msgspec.structs.replace(
+            self,
+            failures=max(1, verdict.tries.failures + verdict.tries.deaths),
+            error=type(verdict.error).__name__ if verdict.error else self.error,
+            retry_at=now + verdict.pause_s if isinstance(verdict, Again) else 0.0,
+            parked=isinstance(verdict, Failed),
+        )
 
 
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import logging
+from collections.abc import Awaitable, Callable
 
-from msgspec.structs import replace
-
-from ...ports.background import backoff_s
+from ...errors import Parked
+from ...kernel.executions import Again, Done
+from ...ports.context import Principal
 from ...ports.store import Check, Commit, Entry, Put
 from .effects import Effects
 from .intents import Intent, commit_intent
-from .records import Message, Reminder, encode, read_message, read_reminder
-from .resources import Resources
+from .records import Message, encode, read_message, read_reminder
 from .stored import StoredActor
 from .turns import Turn
 
 __all__ = ["Unfinished", "find_unfinished"]
-
-_log = logging.getLogger("coterie.actors")
-_MAX_PAUSE_S = 5.0
 
 
 class Unfinished:
@@ -27,74 +23,62 @@ class Unfinished:
 
     def __init__(self, turn: Turn, message: Message, entry: Entry) -> None:
         self.turn: Turn = turn
-        self.message: Message = message
-        self.intent: Intent = Intent(turn.actor, message)
-        self.record: Reminder = read_reminder(entry.value)
+        self.intent: Intent = Intent(turn.actor, message, recorded=True)
+        self._message = message
         self._entry = entry
-        turn.digest, turn.intent = message.digest, self.intent
+        turn.digest, turn.caller, turn.intent = message.digest, message.caller, self.intent
 
-    async def begin(self) -> None:
-        """Return when the turn may run. It must already have the actor to itself."""
-        actor, failures = self.turn.actor, self.record.failures
-        if failures:
-            await asyncio.sleep(backoff_s(failures, first_s=0.1, longest_s=_MAX_PAUSE_S))
-        # Count the attempt first: the message itself may be what crashes the node.
-        await self.intent.count_attempt(self._entry)
-        actor.resources.count("resumed")
-        # Read the reminder only now, because `on_activate` may have set it again.
-        if (reminder := await _reminder_of(actor, self.message, self.turn.id)) is not None:
-            self.turn.effects = Effects.of_reminder(actor, reminder)
+    async def attempt(self, run: Callable[[Turn, str, Principal | None, float], Awaitable[None]]) -> None:
+        """Make one attempt with `run`, and store what follows a failure. The turn must have its actor."""
+        turn, message, record = self.turn, self._message, read_reminder(self._entry.value)
+        resources, after = turn.actor.resources, None
+        timeout_s = max(message.timeout_s, resources.spec.reminder_timeout_s)
 
-    async def report_divergence(self) -> None:
-        """Log an error if the turn has ended without a step that an earlier attempt had committed."""
-        turn = self.turn
-        if self.intent.finished and await turn.skipped_steps():
-            turn.actor.resources.count("diverged")
-            _log.error(
-                "%s.%s took another path when it ran again, so its state may not match its outside effects. "
-                "If it reads a map and then changes it, do both in one update or transaction",
-                turn.actor.name, turn.method.name,
-            )  # fmt: skip
+        async def work() -> None:
+            resources.count("resumed")
+            # Read the reminder only now, because `on_activate` may have set it again.
+            if (reminder := await _reminder_of(turn.actor, message, turn.id)) is not None:
+                turn.effects = Effects.of_reminder(turn.actor, reminder)
+            await run(turn, record.seen, message.principal, timeout_s)
+
+        while True:
+            verdict = await resources.runtime.supervisor.attempt(
+                turn.open(new=False),
+                work,
+                resources.spec.retry,
+                after=after,
+                deaths=1,
+                deadline=resources.loop.time() + timeout_s,
+                is_final=lambda _error: self.intent.is_ending,
+            )
+            if not isinstance(verdict, Again) or verdict.error is not None:
+                break
+            await asyncio.sleep((after := verdict).pause_s)
+        if not isinstance(verdict, Done) and not self.intent.is_ending:
+            resources.note_failure(f"finishing {turn.actor.name}.{turn.method.name}", verdict)
+            put = Put(self._entry.key, encode(record.after(verdict, resources.clock.time())))
+            await commit_intent(turn.actor, Commit((put,), (), (Check(put.key, self._entry.version),)))
 
 
 async def find_unfinished(actor: StoredActor, entry: Entry | None) -> Unfinished | None:
-    """Return the message in `entry`, if it can still be finished. Otherwise delete the entry."""
-    if entry is not None:
-        resources, found = actor.resources, read_reminder(entry.value)
-        message = read_message(actor.unseal(found.body))
-        if found.failures < resources.spec.recovery_attempts and await _has_journal(resources, found):
-            method, arguments = await resources.read_call(actor.path, message.target, message.body)
-            turn = Turn(actor, method, arguments, found.id, first=False, replies=not message.reminder)
-            return Unfinished(turn, message, entry)
-        await _abandon(actor, entry, await _reminder_of(actor, message, found.id))
-    actor.partition.unfinished.discard(actor.path)
-    return None
-
-
-async def _has_journal(resources: Resources, record: Reminder) -> bool:
-    """Once its journal has expired, a message would repeat its effects."""
-    return await resources.clock.now() < record.due + resources.journal_s
+    """Return the message in `entry`, if there is one. Raises `Parked` if it waits for a person."""
+    if entry is None:
+        actor.partition.unfinished.discard(actor.path)
+        return None
+    found = read_reminder(entry.value)
+    if found.parked:
+        raise Parked(
+            f"{actor.name} is parked: its message {found.target.partition('(')[0]} has had effects, "
+            f"and cannot be finished ({found.error})",
+            hint="see the log, and `coterie doctor`",
+        )
+    message = read_message(actor.unseal(found.body))
+    method, arguments = await actor.resources.read_call(actor.path, message.target, message.body)
+    turn = Turn(actor, method, arguments, found.id, first=False, replies=not message.reminder, resumed=True)
+    return Unfinished(turn, message, entry)
 
 
 async def _reminder_of(actor: StoredActor, message: Message, id_: str) -> Entry | None:
     """Return the reminder that a message runs for, unless it has been cancelled or replaced."""
     entry = await actor.get(message.reminder) if message.reminder else None
     return entry if entry is not None and read_reminder(entry.value).turn_id == id_ else None
-
-
-async def _abandon(actor: StoredActor, entry: Entry, reminder: Entry | None) -> None:
-    found, puts, checks = read_reminder(entry.value), list[Put](), [Check(entry.key, entry.version)]
-    if reminder is not None:
-        failed = replace(read_reminder(reminder.value), failures=found.failures, abandoned=True)
-        puts.append(Put(reminder.key, encode(failed)))
-        checks.append(Check(reminder.key, reminder.version))
-    actor.resources.count("abandoned")
-    _log.error(
-        "%s gives up on %s after %d attempts. Its outside effects stay, but its state was not saved",
-        actor.name, found.target, found.failures,
-    )  # fmt: skip
-    try:
-        await commit_intent(actor, Commit(tuple(puts), (entry.key,), tuple(checks)))
-    finally:
-        for put in puts:  # A turn that has read the former version skips the reminder.
-            actor.partition.agenda.expect(put.key, 0.0)

@@ -16,9 +16,10 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from ...errors import Conflict, Unavailable
+from ...kernel.executions import Again, Done
 from ...kernel.partitions.groups import Replaced
 from ...kernel.reading import pages
-from ...ports.background import backoff_s, wait_at_most
+from ...ports.background import wait_at_most
 from ...ports.store import Check, Commit, Entry, Put
 from .activation import Activation
 from .actor import Actor
@@ -26,7 +27,7 @@ from .agenda import MAX_EXPECTED
 from .effects import Effects
 from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, read_reminder
 from .resources import Resources
-from .stored import OwnedPartition, StoredActor
+from .stored import OwnedPartition
 from .turns import Turn
 
 __all__ = ["Reminders"]
@@ -36,7 +37,8 @@ _MAX_RUNNING = 16
 _POLL_S = 30.0
 """The longest sleep, since the wall clock may jump."""
 _OUTAGE_S = 0.5
-_MAX_PAUSE_S = 300.0
+_BLOCKED_S = 1.0
+"""How long a reminder waits whose actor has an unfinished message."""
 
 
 class Reminders:
@@ -51,10 +53,14 @@ class Reminders:
         self._agenda = partition.agenda
         self._activation_of = activation_of
         self._running: set[str] = set()
+        self._inherited: set[str] = set()
+        """The reminders that were overdue when this node took over: one may have killed the last owner."""
+        self._after: dict[str, Again] = {}
+        """How the last attempt at a failing reminder has ended, by its turn's id."""
 
     async def run(self) -> NoReturn:
         """Run reminders when they are due, until cancelled."""
-        await self._scan()
+        await self._scan(first=True)
         while True:
             self._agenda.changed.clear()
             clock = self._resources.clock
@@ -69,7 +75,7 @@ class Reminders:
             sleep_s = self._agenda.next_after(now) - now + 0.001
             await wait_at_most(self._agenda.changed, min(_POLL_S, sleep_s))
 
-    async def _scan(self) -> None:
+    async def _scan(self, *, first: bool = False) -> None:
         self._agenda.expect_all()
         prefix = self._resources.spec.keys.reminders_in(self._partition.owner.partition)
         async for page in pages(self._resources.store, prefix):
@@ -79,6 +85,12 @@ class Reminders:
                     self._agenda.expect(entry.key, reminder.next_attempt)
                     if _is_intent(entry):
                         self._partition.unfinished.add(reminder.path)
+                    elif (
+                        first
+                        and len(self._inherited) < MAX_EXPECTED
+                        and reminder.next_attempt <= await self._resources.clock.now()
+                    ):
+                        self._inherited.add(entry.key)
         self._partition.note_scanned()
 
     def _read(self, entry: Entry) -> Reminder:
@@ -108,39 +120,54 @@ class Reminders:
         if reminder.next_attempt > await resources.clock.now():
             self._agenda.expect(entry.key, reminder.next_attempt)
             return
-        try:
+        if _is_intent(entry):  # It is enough to wake the actor, which then finishes the message.
             activation = self._activation_of(reminder.path)
-            await activation.run_own(await self._turn_for(activation.actor, entry), reminder.seen)
-        except (Interrupted, Moved):
-            raise
-        except Exception as error:  # noqa: BLE001 - the program's own
-            await self._postpone(Check(entry.key, entry.version), reminder, error)
+            wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
+            await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()), reminder.seen)
+        elif reminder.path in self._partition.unfinished:
+            self._agenda.expect(entry.key, resources.clock.time() + _BLOCKED_S)
         else:
+            await self._remind(entry, reminder)
+
+    async def _remind(self, entry: Entry, reminder: Reminder) -> None:
+        resources, activation = self._resources, self._activation_of(reminder.path)
+        actor, is_inherited = activation.actor, entry.key in self._inherited
+        turn = Turn(actor, resources.spec.method("on_activate"), (), reminder.turn_id, first=False)
+
+        async def work() -> None:
+            body = actor.unseal(reminder.body)
+            turn.method, turn.arguments = await resources.read_call(reminder.path, reminder.target, body)
+            await activation.run_own(turn, reminder.seen)
+
+        def has_moved_on(error: BaseException) -> bool:
+            return isinstance(error, Interrupted | Moved)
+
+        turn.effects = Effects.of_reminder(actor, entry)
+        verdict = await resources.runtime.supervisor.attempt(
+            turn.open(new=not (is_inherited or reminder.failures)),
+            work,
+            resources.spec.retry,
+            after=self._after.pop(turn.id, None),
+            deaths=is_inherited,
+            deadline=resources.loop.time() + resources.spec.reminder_timeout_s,
+            is_final=has_moved_on,
+        )
+        self._inherited.discard(entry.key)
+        if isinstance(verdict, Done):
             self.failing.discard(entry.key)
             resources.count("reminded")
-
-    async def _turn_for(self, actor: StoredActor, entry: Entry) -> Turn:
-        """Return the turn that runs the reminder in `entry`."""
-        resources, reminder = self._resources, read_reminder(entry.value)
-        if _is_intent(entry):  # It is enough to wake the actor, which then finishes the message.
-            wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
-            return Turn(actor, wake, (), resources.new_id())
-        body, effects = actor.unseal(reminder.body), Effects.of_reminder(actor, entry)
-        method, arguments = await resources.read_call(reminder.path, reminder.target, body)
-        return Turn(actor, method, arguments, reminder.turn_id, first=False, effects=effects)
-
-    async def _postpone(self, check: Check, reminder: Reminder, error: Exception) -> None:
-        resources, failures = self._resources, reminder.failures + 1
-        pause_s = backoff_s(failures, first_s=0.25, longest_s=_MAX_PAUSE_S)
-        name, kind = reminder.target.partition("(")[0], type(error).__name__
-        _log.error(
-            "the reminder %s of %r failed, and is retried in %g s: %s: %s",
-            name, reminder.path, pause_s, kind, error, exc_info=error,
-        )  # fmt: skip
-        resources.count("reminder_failed")
-        failed = replace(reminder, failures=failures, retry_at=resources.clock.time() + pause_s, error=kind)
-        await self._partition.owner.commit(Commit((Put(check.key, encode(failed)),), (), (check,)))
-        self._agenda.expect(check.key, 0.0)
+            return
+        if verdict.error is not None and has_moved_on(verdict.error):
+            raise verdict.error
+        if verdict.error is not None:
+            resources.note_failure(
+                f"the reminder {reminder.target.partition('(')[0]} of {reminder.path!r}", verdict
+            )
+        if isinstance(verdict, Again) and len(self._after) < MAX_EXPECTED:
+            self._after[turn.id] = verdict
+        put = Put(entry.key, encode(reminder.after(verdict, resources.clock.time())))
+        await self._partition.owner.commit(Commit((put,), (), (Check(entry.key, entry.version),)))
+        self._agenda.expect(entry.key, 0.0)
 
 
 def _is_intent(entry: Entry) -> bool:

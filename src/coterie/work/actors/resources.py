@@ -10,10 +10,12 @@ from contextlib import contextmanager
 from typing import Any
 
 from ...calls.services import ErrorRegistry
-from ...errors import NotFound
+from ...errors import Diverged, NotFound
 from ...kernel import Retention, Runtime
 from ...kernel.clock import ClusterClock
+from ...kernel.executions import Again, Failed
 from ...kernel.telemetry import Counter
+from ...kernel.telemetry.logs import unexpected
 from ...ports import Store, StoreGuarantees
 from ...ports.codec import UNREADABLE
 from .placement import Placement
@@ -51,9 +53,10 @@ class Resources:
             lambda target: spec.method_at(target).spec.decoder(target)
         )
         """Returns what reads the arguments of a reminder."""
-        self.journal_s: float = max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
-        self.long_retention: Retention = Retention(self.store, self.journal_s)
-        """For steps, and for replies to messages with an idempotency key."""
+        self.long_retention: Retention = Retention(
+            self.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)
+        )
+        """For replies to messages with an idempotency key."""
         self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)
         self.tasks: dict[asyncio.Task[None], None] = {}
         self._placement = placement
@@ -77,6 +80,21 @@ class Resources:
     def count(self, event: str) -> None:
         """Count an event for the metrics."""
         self._events.add((self.spec.name, event))
+
+    def note_failure(self, what: str, verdict: Again | Failed) -> None:
+        """Log and count a failed attempt at work that has no caller."""
+        error, is_parked = verdict.error, isinstance(verdict, Failed)
+        self.count("reminder_failed")
+        if isinstance(error, Diverged):
+            self.count("diverged")
+        if is_parked:
+            self.count("parked")
+        _log.log(
+            logging.WARNING if verdict.tries.outages else logging.ERROR,
+            "%s failed, and is %s: %s: %s",
+            what, "parked" if is_parked else "retried", type(error).__name__, error,
+            exc_info=error and unexpected(error),
+        )  # fmt: skip
 
     def forget_leases(self) -> None:
         """Use new leases for the next records, since the Store may have lost the present ones."""

@@ -58,7 +58,7 @@ class Saver:
         """Add a turn to the next commit; raise `TooLarge` if the Store would refuse it."""
         actor, batches = self._actor, self._batches
         limits = actor.resources.limits
-        keys, size = len(writes) + 2, len(reply or b"")
+        keys, size = len(writes) + 2 + (turn.copy is not None), len(reply or b"")
         largest = size
         for key, value in writes.items():
             largest = max(largest, len(value or b""))
@@ -140,6 +140,11 @@ class Saver:
                 retention = resources.long_retention if turn.digest else resources.short_retention
                 puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))
+                if (
+                    turn.copy is not None and turn.caller is not None
+                ):  # It expires if the caller's journal does.
+                    lease = turn.caller.lease and await resources.long_retention.lease()
+                    puts.append(Put(turn.copy.key, turn.copy.value, lease))
         commit = Commit(tuple(puts), tuple(deletes), tuple(checks))
         try:
             with resources.runtime.operations.begin("commit", resources.spec.name, commit) as operation:

@@ -16,6 +16,7 @@ from ...calls.services.methods import method_of, typevars_of
 from ...calls.services.spec import describe_method
 from ...errors import InvalidArgument, InvalidConfiguration, NotFound
 from ...kernel import checked_name
+from ...kernel.executions import RetryPolicy
 from ...kernel.rules import Who
 from ...kernel.tenancy import tenant_of, tenant_prefix
 from ...ports import Durability
@@ -46,7 +47,13 @@ class ActorOptions(TypedDict, total=False):
     reminder_timeout_s: Annotated[float, Range(above=0)]
     """How long a reminder or a timer may take. Default: 60."""
     recovery_attempts: Count
-    """How often the actor tries to finish a message that was interrupted after an effect. Default: 20."""
+    """How often a reminder, or a message that was interrupted after an effect, is tried before it is parked.
+    Outages do not count. Default: 10."""
+    repeatable: bool
+    """Whether its methods are safe to run again from the top.
+
+    Then they need no journal, and never diverge.
+    """
     policy: Policy
     """As for a service."""
     allow: Who
@@ -103,7 +110,9 @@ class ActorSpec:
         self.mailbox: int = options.get("mailbox", 1000)
         self.max_active: int = options.get("max_active", 100_000)
         self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
-        self.recovery_attempts: int = options.get("recovery_attempts", 20)
+        self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
+        self.repeatable: bool = options.get("repeatable", False)
+        self._encrypt = options.get("encrypt")
         self.per_tenant: bool = options.get("per_tenant", False)
         self.hooks: frozenset[str] = actor.hooks
         self._methods: dict[str, Method] = {}
@@ -164,6 +173,7 @@ class ActorSpec:
         vars(stub).update({name: mark for name, mark in marks if name.startswith("__coterie_")})
         if (rule := rule_of(self.cls, method.name)) is not None:
             stub.__coterie_allow__ = rule
+        stub.__coterie_encrypt__ = self._encrypt
         own = [inspect.Parameter(each.name, kind, default=each.default) for each in spec.parameters]
         stub.__signature__ = inspect.Signature([*(inspect.Parameter(n, kind) for n in ("self", KEY)), *own])
         stub.__annotations__ = {KEY: str, **{p.name: p.type for p in spec.parameters}, "return": spec.returns}

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
-from ...errors import InvalidArgument
+from ...errors import CoterieError, InvalidArgument
 from ...kernel import Execution, Journal, Step
-from ...ports.context import CURRENT, Call
+from ...kernel.commits import erase
+from ...kernel.executions import NoEffects, called_without_effects, is_cancelled, is_outage
+from ...ports.context import CURRENT, Call, Caller
+from ...ports.store import Put
 from .effects import Effects
 from .intents import Intent
-from .records import Message, derived_id
+from .records import Message
 from .spec import Method
 from .stored import StoredActor
 
 __all__ = ["Turn", "effects_of"]
 
 
+_DELETED_WITH_STATE = 6
+"""How many entries of a journal the commit of the state deletes. Any others take a commit of their own."""
+
+
 class Turn(msgspec.Struct, eq=False, gc=False):
-    """One run of a method. It is the message's `Execution`, whose journal is opened at the first step."""
+    """One run of a method. It is the `Scope` of the message, whose execution is made at the first step."""
 
     actor: StoredActor
     method: Method
@@ -37,7 +46,12 @@ class Turn(msgspec.Struct, eq=False, gc=False):
     intent: Intent | None = None
     effects: Effects | None = None
     execution: Execution | None = None
-    calls: dict[str, int] | None = None
+    caller: Caller | None = None
+    """The execution that has sent the message."""
+    copy: Put | None = None
+    """The write of its reply into the journal of that execution, where it lasts for as long as is needed."""
+    resumed: bool = False
+    """Whether it finishes a message that an earlier turn has left unfinished."""
     instance: object = None
     """The object whose method it runs, for as long as the method is running."""
     changed: bool = False
@@ -53,25 +67,57 @@ class Turn(msgspec.Struct, eq=False, gc=False):
         return f"{self.actor.name}.{self.method.name} {self.id}"
 
     @property
-    def must_record(self) -> bool:
-        """Whether `record` has anything to do."""
-        return self.instance is not None and self.intent is not None and not self.intent.recorded
+    def is_reminder(self) -> bool:
+        """Whether it runs for a reminder, which has no caller to take an error."""
+        return self.intent is not None and not self.replies
+
+    @property
+    def has_effects(self) -> bool:
+        """Whether it may have changed something outside its actor."""
+        return self.execution is not None and self.execution.has_effects
+
+    @property
+    def refusal(self) -> NoEffects | None:
+        """Its scope, if it may only read."""
+        if self.method.reentrant:
+            return NoEffects(
+                f"{self.method.spec.target} is @reentrant, so it may only read", "remove @reentrant"
+            )
+        if self.caller is not None and not self.caller.prefix:
+            return called_without_effects(self.method.spec.target)
+        return None
+
+    def changes(self, writes: Mapping[str, object]) -> bool:
+        """Return whether it has changed anything, if it saves `writes`.
+
+        Deleting its own records does not count.
+        """
+        own = self.actor.unfinished_key, self.actor.resources.spec.keys.steps
+        return self.has_effects or any(key != own[0] and not key.startswith(own[1]) for key in writes)
 
     def prepare_intent(self, here: Call) -> None:
         """Give a call or a reminder its intent. Call it first: the method may change its arguments."""
         effects = self.effects
-        reminder = effects.check.key if effects and effects.check and not effects.abandoned else ""
+        reminder = effects.check.key if effects and effects.check else ""
         if self.intent is None and (self.replies or reminder):
             spec, now = self.method.spec, self.actor.resources.loop.time()
             target, body = spec.encode_call((), spec.given(self.arguments))
             timeout_s = (here.deadline or now) - now
-            message = Message(target, body, self.digest, here.principal, timeout_s, reminder)
+            message = Message(target, body, self.digest, here.principal, timeout_s, reminder, self.caller)
             self.intent = Intent(self.actor, message)
 
     def finish_intent(self) -> None:
         """If the Store may have its intent, let the commit of this turn delete it."""
         if self.intent is not None and self.intent.sent:
             self.intent.finish(self.open_effects())
+            keys = [] if self.execution is None else sorted(self.execution.pages.keys)
+            self.open_effects().writes.update(dict.fromkeys(keys[:_DELETED_WITH_STATE]))
+            if rest := keys[_DELETED_WITH_STATE:]:
+                self.open_effects().on_commit.append(lambda: self.actor.resources.spawn(self._erase(rest)))
+
+    async def _erase(self, keys: list[str]) -> None:
+        with self.actor.resources.logging_failure(f"deleting the journal of {self.label}"):
+            await erase(self.actor.resources.store, keys)
 
     def open_effects(self) -> Effects:
         """Return its effects. Most turns have none, so they are made at the first use."""
@@ -79,47 +125,62 @@ class Turn(msgspec.Struct, eq=False, gc=False):
             self.effects = Effects(self.actor, self.id)
         return self.effects
 
-    async def record(self) -> None:
-        """Make sure that this turn will be finished. Call it before changing anything outside the actor."""
-        if self.must_record and self.intent is not None:
+    def scope(self) -> Execution | Step | None:
+        """Return what records the next step."""
+        return self.refusal or self.open(new=True).scope()
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Note that the method has created a task."""
+        self.open(new=True).forked(task)
+
+    def open(self, *, new: bool) -> Execution:
+        """Return its execution. Only a turn that is resumed can find pages, since the intent comes first."""
+        if self.execution is None:
+            resources = self.actor.resources
+            prefix, owner = f"{resources.spec.keys.steps}{self.id}/", self.actor.partition.owner
+            self.execution = Execution(
+                Journal(resources.store, prefix, owner=owner, payloads=resources.runtime.results),
+                prefix,
+                new=new,
+                repeatable=resources.spec.repeatable or not (self.replies or self.is_stored),
+                before_effect=self._record,
+            )
+        return self.execution
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the Store has what it runs for."""
+        return self.resumed or (self.effects is not None and self.effects.check is not None)
+
+    async def _record(self) -> None:
+        if self.intent is not None and not self.intent.recorded:
             await self.intent.record(self.id)
 
-    async def step(self, name: str) -> Step:
-        """Return the next step."""
-        await self.record()
-        return await self._open().step(name)
-
-    def key(self, target: str) -> str:
-        """Return the idempotency key for the next call to `target`.
-
-        Calls are counted by target, so their order may differ in the next attempt, as that of a set does.
-        """
-        calls = self.calls = self.calls or {}
-        calls[target] = calls.get(target, 0) + 1
-        return derived_id(self.id, target, calls[target])
-
-    async def skipped_steps(self) -> bool:
-        """Return whether a resumed turn has left out a step that an earlier attempt has committed."""
-        return await self._open().has_later_steps()
-
-    def _open(self) -> Execution:
-        if self.execution is None:
-            actor, resources = self.actor, self.actor.resources
-            journal = Journal(
-                resources.store,
-                f"{resources.spec.keys.steps}{self.id}/",
-                owner=actor.partition.owner,
-                lease=resources.long_retention.lease,
-                new=self.first,
-                payloads=resources.runtime.results,
-            )
-            self.execution = Execution(journal)
-        return self.execution
+    async def conclude(self, error: BaseException) -> tuple[BaseException, bool]:
+        """Return why the method has failed, and whether the turn must be finished by a later attempt."""
+        execution, intent = self.execution, self.intent
+        if execution is None:
+            return error, False
+        is_reply = isinstance(error, Exception) and not self.is_reminder and not execution.is_stopped
+        if is_reply and (self.actor.resources.errors.find(error) or not is_outage(error)):
+            try:
+                await execution.end()
+            except CoterieError as refused:
+                error = refused
+            else:
+                return error, False
+        error = execution.cause_of(error)
+        if intent is None or not intent.sent:
+            return error, False
+        if is_cancelled() or not intent.recorded:
+            return error, True
+        await execution.trim()
+        return error, execution.has_effects
 
 
 def effects_of(instance: object) -> Effects:
     """Return the effects of the turn that `instance` is running; raise `InvalidArgument` if there is none."""
-    turn = getattr(CURRENT.get(None), "execution", None)
+    turn = getattr(CURRENT.get(None), "work", None)
     if not isinstance(turn, Turn) or turn.instance is not instance:
         raise InvalidArgument(
             f"{type(instance).__name__} can do this only while it handles a message",

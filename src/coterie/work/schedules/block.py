@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...kernel import Block, Declarations, NodeConfig, Requirement, Runtime
+from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.clock import ClusterClock
 from ...ports.background import Background
-from ...ports.store import Entry
-from ...state.coordination.coordination import JOURNAL_S, NEEDS, Coordination
+from ...state.coordination.coordination import NEEDS, Coordination
 from .schedule import Job, JobRunner
 
 __all__ = ["ScheduleBlock"]
@@ -27,10 +26,6 @@ class ScheduleBlock(Block):
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
         if app.declared(Job):
             yield NEEDS
-
-    @classmethod
-    def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return JOURNAL_S if entry.key.startswith(f"{app}/journal/") else 0.0
 
     async def run(self) -> None:
         here, clock = self.runtime.bindings[Coordination], self.runtime.bindings[ClusterClock]

@@ -21,8 +21,6 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from ...errors import DeadlineExceeded, Overloaded, RateLimited, Unavailable
-from ...ports.background import backoff_s
 from ...ports.codec import record_decoder
 from ...ports.ranges import DAY_S, Range, check_fields
 from ...ports.store import ABSENT, Batch
@@ -45,8 +43,6 @@ Missed: TypeAlias = Literal["skip", "latest", "all"]
 Overlap: TypeAlias = Literal["skip", "queue", "allow"]
 Crashed: TypeAlias = Literal["again", "leave"]
 
-_PASSING = (Unavailable, Overloaded, RateLimited, DeadlineExceeded, TimeoutError, ConnectionError)
-"""Errors that may be over when the function runs again."""
 _MAX_DUE = 1000
 _KEEP = 50
 _SKEW_S = 5.0
@@ -80,8 +76,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: float = 0.0
     attempt: int = 1
     """Greater than 1 if nodes have died while they ran it."""
-    tries: Annotated[int, Range(1, 1000)] = 1
-    """How often the last node has run it: more than once if it failed for a passing reason."""
+    tries: int = 1
+    """How often the last node has run it."""
     count: int = 1
     """How many ticks this stands for; more than one only if they were missed."""
     error: str = ""
@@ -147,18 +143,16 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """A run whose node died: run it `again` on another node, or `leave` it."""
     grace_s: Annotated[float, Range(0, 366 * DAY_S)] = 60.0
     """A tick that is late by more than this is missed."""
-    tries: int = 10
-    """How often a run is tried that fails for a passing reason, such as an engine that changes its leader.
-    The pauses between tries double from 1 s up to a minute, so that ten take about five minutes."""
+    tries: Annotated[int, Range(1, 1000)] = 10
+    """How often a run that raises is tried, in about a minute by default. Outages do not count."""
+    repeatable: bool = False
+    """Whether the function is safe to run again from the top.
+
+    Then it needs no journal, and never diverges.
+    """
 
     def __post_init__(self) -> None:
         check_fields(self)
-
-    def pause_s(self, error: BaseException, tries: int) -> float | None:
-        """Return how long to wait after a run has failed `tries` times; None if it has failed for good."""
-        if tries >= self.tries or not isinstance(error, _PASSING):
-            return None
-        return backoff_s(tries, first_s=1.0, longest_s=60.0)
 
 
 class Wait(msgspec.Struct, frozen=True):

@@ -10,20 +10,23 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from ...errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
-from ...kernel import Attempts, Execution, Journal, Startable, follow
+from ...kernel import Attempts, Startable, follow
 from ...kernel.clock import ClusterClock
+from ...kernel.commits import erase
+from ...kernel.executions import Again, Execution, Failed, Journal, RetryPolicy, Supervisor, is_outage
 from ...kernel.names import quoted
 from ...kernel.sessions.session import Sessions
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import Span, entered
 from ...ports.annotations import signature_of
 from ...ports.background import Background, cancel_and_wait, wait_at_most
-from ...ports.context import CURRENT, current
+from ...ports.context import CURRENT, Call, current
 from ...ports.store import ABSENT, Batch, Check, Commit, Put, version_of
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
@@ -50,8 +53,6 @@ _encode = msgspec.msgpack.Encoder().encode
 
 _MAX_SLEEP_S = 60.0
 """The wall clock may be set at any time, so a node looks at it at least this often."""
-_MAX_DELETED = 64
-"""How many records of steps are deleted with the end of a run. Others vanish with their lease."""
 _MAX_BACKFILLED = 10_000
 _AT_ONCE = 100
 """How many runs `backfill` starts at the same time."""
@@ -106,6 +107,15 @@ class Job:
         if self._start is not None:
             return await (await self._start(tick.due)).result()
         return await (self.function(tick) if self._takes_tick else self.function())
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether a tick needs no journal. The run of a workflow has its own."""
+        return self.policy.repeatable or self._start is not None
+
+    def is_final(self, error: BaseException) -> bool:
+        """Return whether no further try can end otherwise: a run of a workflow has ended with `error`."""
+        return self._start is not None and not is_outage(error)
 
     async def history(self) -> list[Run]:
         """Return how the latest ticks ended, the newest last."""
@@ -315,55 +325,60 @@ class JobRunner:
         )
 
     async def _run(self, run: Run, tick: Tick) -> None:
-        """Run the function until it succeeds or fails for good, and write down how it ended."""
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - `_begin` has made it
-        execution, tries, failure = self._execution(tick), 0, ""
-        pause_s: float | None = 0.0
-        while pause_s is not None:
-            try:
-                await asyncio.sleep(pause_s)
+        """Run the function until it succeeds or gives up, and write down how it ended."""
+        here, job = self._here, self._job
+        prefix = f"{here.app}/journal/schedule/{quoted(job.name)}/{tick.due:.6f}/"
+        journal = Journal(here.store, prefix, owner=tick, payloads=here.results)
+        if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
+            CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=sessions.start()))
+        policy, after, tries = RetryPolicy(attempts=job.policy.tries), None, 0
+        try:
+            while True:
                 tries += 1
-                execution = self._execution(tick)
-                span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
-                CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
-                if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
-                    CURRENT.get().session = sessions.start()
-                with (
-                    entered(span),
-                    self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
-                ):
-                    operation.result = await self._job.run(tick)
-                failure, pause_s = "", None
-            except (Exception, asyncio.CancelledError) as error:
-                if isinstance(error, asyncio.CancelledError) and task.cancelling():
-                    # The lease was lost, or the node leaves. Other nodes find a run without its key.
-                    if not tick.reason:
-                        tick.node_lease.delete(tick.key)
-                    tick.end()
-                    raise
-                failure = redact(f"{type(error).__name__}: {error}")
-                pause_s = self._job.policy.pause_s(error, tries)
-                name, cause = self._job.name, unexpected(error)
-                if pause_s is None:
-                    _log.error("%r failed: %s", name, failure, exc_info=cause)
-                else:
-                    _log.warning("%r failed; retrying in %g s: %s", name, pause_s, failure, exc_info=cause)
-            CURRENT.get().span = None
+                execution = Execution(journal, prefix, repeatable=job.is_repeatable)
+                verdict = (
+                    await current()
+                    .bindings[Supervisor]
+                    .attempt(
+                        execution,
+                        partial(self._call, execution, tick, tries),
+                        policy,
+                        after=after,
+                        deaths=run.attempt - 1,
+                        is_final=job.is_final,
+                    )
+                )
+                if not isinstance(verdict, Again):
+                    break
+                if (error := verdict.error) is not None:
+                    text = "%r failed; retrying in %.2g s: %s"
+                    _log.warning(text, job.name, verdict.pause_s, _text(error), exc_info=unexpected(error))
+                CURRENT.get().span, after = None, verdict
+                await asyncio.sleep(verdict.pause_s)
+        except asyncio.CancelledError:
+            # The lease was lost, or the node leaves. Other nodes find a run without its key.
+            if not tick.reason:
+                tick.node_lease.delete(tick.key)
+            tick.end()
+            raise
+        failure = _text(verdict.error) if isinstance(verdict, Failed) else ""
+        if isinstance(verdict, Failed):
+            _log.error("%r failed: %s", job.name, failure, exc_info=unexpected(verdict.error))
+        CURRENT.set(Call(here.node, CURRENT.get().bindings))
         tick.node_lease.detach(tick.key)
         tick.end()
-        while True:
-            if await self._finish(run, tick, failure, tries, execution.records):
-                return
-            await asyncio.sleep(0.05 + 0.2 * self._here.entropy.random())
+        stale = () if failure and execution.has_effects else tuple(sorted(journal.keys))
+        while not await self._finish(run, tick, failure, tries, stale):  # noqa: ASYNC110 - it tries again
+            await asyncio.sleep(0.05 + 0.2 * here.entropy.random())
 
-    def _execution(self, tick: Tick) -> Execution:
-        """Return the journal of a tick: the same one for each node that runs it, and each time."""
-        here = self._here
-        prefix = f"{here.app}/journal/schedule/{quoted(self._job.name)}/{tick.due:.6f}/"
-        return Execution(
-            Journal(here.store, prefix, owner=tick, lease=here.retention.lease, payloads=here.results)
-        )
+    async def _call(self, execution: Execution, tick: Tick, tries: int) -> None:
+        span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
+        CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
+        with (
+            entered(span),
+            self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
+        ):
+            operation.result = await self._job.run(tick)
 
     async def _finish(self, run: Run, tick: Tick, failure: str, tries: int, journal: tuple[str, ...]) -> bool:
         """Write down how a run ended, unless another node has taken it over; return False to try again."""
@@ -376,10 +391,16 @@ class JobRunner:
             )
             if entry is not None and ended is not None:
                 put, check = Put(key, _encode(ended)), Check(key, entry.version)
-                await here.store.commit(Commit((put,), (tick.key, *journal[:_MAX_DELETED]), (check,)))
+                room = here.store.guarantees.max_commit_keys - 3
+                await here.store.commit(Commit((put,), (tick.key, *journal[:room]), (check,)))
+                await erase(here.store, journal[room:])
         except (Conflict, Unavailable):
             return tick.node_lease.ended
         return True
+
+
+def _text(error: BaseException) -> str:
+    return redact(f"{type(error).__name__}: {error}")
 
 
 def _cancel(task: asyncio.Task[None]) -> None:

@@ -155,6 +155,8 @@ async def _past_of(runs: Runs, head: Head) -> list[tuple[str, StepRecord]]:
         return [] if entry is None else read_past(await payloads.read(entry.value))
     prefix, records = runs.keys.journal(head.path, head.turn), {}
     for entry in await read_all(runs.store, prefix):
+        if "/" in entry.key[len(prefix) :]:
+            continue  # A page of a step's execution.
         record = read_record(entry.value)
         result = await payloads.read(record.result)
         records[entry.key[len(prefix) :]] = msgspec.structs.replace(record, result=result)

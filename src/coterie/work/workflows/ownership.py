@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Overloaded, Unavailable
+from ...errors import Conflict, InvalidArgument, LeaseLost
 from ...kernel import Journal, StepRecord
 from ...kernel.commits import erase, joined, size_of
+from ...kernel.executions import OUTAGES, is_cancelled, patiently
 from ...kernel.sessions.session import Session
-from ...ports.background import backoff_s
 from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store, version_of
 from .body import Stuck
 from .keys import Keys
@@ -30,19 +30,14 @@ from .records import SEEN, Head, encode, past_records, read_answers, read_signal
 from .runs import Runs
 from .steps import SleepCall, StepCall, WaitCall
 
-__all__ = ["SILENT", "OwnedRun", "is_cancelled", "stale_pieces"]
+__all__ = ["OwnedRun", "stale_pieces"]
 
 _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
-SILENT = (DeadlineExceeded, Overloaded, Unavailable)
-"""The errors that mean "no answer for now"."""
+
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
-
-
-async def _no_lease() -> int:
-    return 0
 
 
 class OwnedRun:
@@ -83,7 +78,7 @@ class OwnedRun:
     def _open_journal(self, *, new: bool) -> Journal:
         prefix = self.runs.keys.journal(self.path, self.head.turn)
         owner = weakref.proxy(self)  # A cycle would leave every finished run to the garbage collector.
-        return Journal(self.runs.store, prefix, owner=owner, lease=_no_lease, new=new, payloads=self.payloads)
+        return Journal(self.runs.store, prefix, owner=owner, new=new, payloads=self.payloads)
 
     @property
     def checks(self) -> tuple[Check, ...]:
@@ -246,7 +241,7 @@ class OwnedRun:
         """Make a commit, and return its revision, or None if its checks have failed."""
         try:
             return await self.runs.store.commit(commit)  # Almost always, that is all.
-        except (asyncio.CancelledError, Conflict, *SILENT):
+        except (asyncio.CancelledError, Conflict, *OUTAGES):
             if is_cancelled():
                 raise
         return await self.answer(partial(self._commit_again, commit))
@@ -265,24 +260,7 @@ class OwnedRun:
 
     async def answer(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Return what the Store answers to `ask`. While it does not answer, the run waits."""
-        failures = 0
-        while True:
-            try:
-                return await ask()
-            except asyncio.CancelledError:
-                if is_cancelled():
-                    raise
-            except SILENT:
-                pass
-            failures += 1
-            pause_s = backoff_s(failures, first_s=0.02, longest_s=1.0)
-            await asyncio.sleep(pause_s * (0.5 + 0.5 * self.runs.entropy.random()))
-
-
-def is_cancelled() -> bool:
-    """Return whether somebody has asked the running task to end. Else `CancelledError` is a failure."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+        return await patiently(ask, self.runs.entropy.random)
 
 
 async def stale_pieces(store: Store, keys: Keys, path: str, *kept: bytes) -> list[str]:

@@ -10,22 +10,23 @@ from typing import Any
 
 import msgspec
 
-from ...calls.resilience import Retry
 from ...calls.resilience.stepping import within
 from ...errors import (
     Cancelled,
     Conflict,
     CoterieError,
     DeadlineExceeded,
+    Diverged,
     InvalidArgument,
-    LeaseLost,
     NotFound,
     Outcome,
     Parked,
     RemoteError,
+    Unavailable,
     outcome_of,
 )
 from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
+from ...kernel.executions import Again, Done, Execution, Failed, FinalStep, RetryPolicy, is_outage
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import UNTRACED, Span
 from ...kernel.tenancy import tenant_prefix
@@ -34,11 +35,11 @@ from ...ports.context import CURRENT, Call
 from ...ports.store import Commit
 from .body import PlayedBody, Stuck
 from .definition import WorkflowDefinition
-from .ownership import SILENT, OwnedRun, is_cancelled
+from .ownership import OwnedRun
 from .player import Continued, JournalOver, Left, Lost, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
 from .runs import Runs
-from .steps import Body, ContinueCall, Coro, SleepCall, StepCall, StepExecution, WaitCall, isolated
+from .steps import Body, ContinueCall, Coro, RunningStep, SleepCall, StepCall, WaitCall, isolated
 from .tracing import playing, starting, stepping
 from .waits import Waits
 from .workflow import Workflow
@@ -48,12 +49,8 @@ __all__ = ["Run"]
 
 _log = logging.getLogger("coterie.workflows")
 
-_STEP = Retry(attempts=10, base_s=0.25, longest_s=20.0)
-"""A step is retried for about a minute."""
-_UNDO = Retry(attempts=100, base_s=0.25, longest_s=60.0)
+_UNDO = RetryPolicy(attempts=100, longest_s=60.0)
 """An undo is retried for most of an hour. Then the run is parked."""
-_TRANSIENT = (*SILENT, LeaseLost, RemoteError)
-"""Coterie's own errors that are worth a retry."""
 _MANY_FAILURES = 5
 """A step that gets no answer this many times is worth a warning."""
 
@@ -233,7 +230,7 @@ class Run(OwnedRun, Player):
             return
         runs, key = self.runs, self.key_of(call)
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
-        id_, who = call.function.id_here(StepExecution(self.journal, key, self.report)), self.head.principal
+        id_, who = RunningStep(key, self.report).step_key, self.head.principal
         if call.function.per_tenant and who is not None and who.tenant:
             id_ = tenant_prefix(call.function, who.tenant) + id_
         child = path_of(call.function.name, id_)
@@ -264,60 +261,95 @@ class Run(OwnedRun, Player):
             await self.store_answers()
         if call.pivot and not self.head.pivot:
             await self.move(pivot=call.name)
-        function = call.undo if undoes else call.function
         key = self.key_of(call) + (UNDO if undoes else "")
-        began = self.runs.clock.time()
-        failed, busy = 0, not isinstance(function, Workflow)
+        began, after = self.runs.clock.time(), None
         while True:
-            if (failed or undoes) and (found := (await self.read()).get(key)) is not None:
+            if (after or undoes) and (found := (await self.read()).get(key)) is not None:
                 return await self._concluded(found[0])
             if self._workload.leaving:
                 raise Left
+            execution = Execution(
+                self.journal,
+                f"{key}/",
+                new=after is None and not (unsure or undoes),
+                repeatable=call.repeatable or isinstance(call.undo if undoes else call.function, Workflow),
+            )
+            verdict = await self._supervised(call, execution, began, after, undoes=undoes, unsure=unsure)
+            if isinstance(verdict, Done):
+                return verdict.value
+            if isinstance(error := verdict.error, Lost | Left | Stuck):
+                raise error
+            unsure = unsure or execution.has_effects or outcome_of(error or Unavailable()) is Outcome.UNKNOWN
+            self.journal.forget()  # The step may have been recorded, and only the answer was lost.
+            if isinstance(verdict, Failed):
+                return await self._give_up(call, verdict, began, undoes=undoes, unsure=unsure)
+            await self._back_off(call, after := verdict)
+
+    async def _supervised(
+        self,
+        call: StepCall,
+        execution: Execution,
+        began: float,
+        after: Again | None,
+        *,
+        undoes: bool,
+        unsure: bool,
+    ) -> Done[StepRecord] | Again | Failed:
+        """Make one attempt, and record its result."""
+        function, supervisor = call.undo if undoes else call.function, self._runtime.supervisor
+        policy = RetryPolicy() if call.retry is None else call.retry.applied_to(RetryPolicy())
+        policy = _UNDO if undoes else policy
+        busy = not isinstance(function, Workflow)
+        deaths = int(busy and (unsure or undoes) and self._adopted and self.head.takeovers > 0)
+        is_final, until = partial(self._is_final, function), None
+        async with supervisor.admit(execution, policy, after=after, deaths=deaths) as verdict:
+            if verdict is not None:
+                return verdict
+            if call.timeout_s is not None and not undoes:
+                until = asyncio.get_running_loop().time() + call.timeout_s
             self._busy += busy
             try:
-                return await self._attempt(call, key, failed + 1, began, undoes=undoes)
-            except (Lost, Left, Stuck, KeyboardInterrupt, GeneratorExit):
-                raise
-            except BaseException as error:  # Even `sys.exit()`, which would kill one node after another.
-                if is_cancelled():
-                    raise
+                return Done(await self._attempt(call, execution, began, until, undoes=undoes))
+            except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node
                 failure = error
             finally:
                 self._busy -= busy
-            failed += 1
-            unsure = unsure or outcome_of(failure) is Outcome.UNKNOWN
-            self.journal.forget()  # The step may have been recorded, and only the answer was lost.
-            if not await self._backs_off(call, failure, failed, undoes=undoes):
-                detail = self._detail(call, failed, began, self._cause(call, failure, unsure=unsure))
-                return await self._fail(call, StepRecord(call.name, b"", detail))
+            return await supervisor.judge(
+                execution, failure, policy, after=after, deadline=until, is_final=is_final
+            )
 
-    async def _backs_off(self, call: StepCall, failure: BaseException, failed: int, *, undoes: bool) -> bool:
-        """Wait before the next attempt, or return False if there is none."""
-        if isinstance(failure, Parked):
-            raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
-        retry, function = (_UNDO, call.undo) if undoes else (call.retry or _STEP, call.function)
-        if failed >= retry.attempts or not self._is_transient(function, failure):
-            if undoes:
-                raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
-            return False
-        level = logging.INFO if isinstance(failure, SILENT) and failed < _MANY_FAILURES else logging.WARNING
-        text = "%s of %s failed and will be retried: %s"
-        _log.log(level, text, call.name, self.path, _text(failure), exc_info=unexpected(failure))
-        await self.waits.pause(retry.pause_s(failed, self.runs.entropy.random(), failure))
+    async def _back_off(self, call: StepCall, verdict: Again) -> None:
+        if (error := verdict.error) is not None:
+            level = logging.INFO if 0 < verdict.tries.outages < _MANY_FAILURES else logging.WARNING
+            text = "%s of %s failed and will be retried: %s"
+            _log.log(level, text, call.name, self.path, _text(error), exc_info=unexpected(error))
+        await self.waits.pause(verdict.pause_s)
         await self.check_owned()  # Or the retry could follow another node's undo.
-        return True
+
+    async def _give_up(
+        self, call: StepCall, verdict: Failed, began: float, *, undoes: bool, unsure: bool
+    ) -> StepRecord:
+        """Record a step's last error for the body, or raise `Stuck` if it needs a person."""
+        failure = verdict.error
+        if isinstance(failure, Diverged) or verdict.tries.deaths:
+            raise Stuck(f"the step {call.name!r} cannot go on: {_text(failure)}") from failure
+        if isinstance(failure, Parked):
+            raise Stuck(f"{failure.message}. Resume that, and then this run") from None
+        if undoes:
+            raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
+        detail = self._detail(call, verdict.tries.failures, began, self._cause(call, failure, unsure=unsure))
+        return await self._fail(call, StepRecord(call.name, b"", detail))
 
     async def _attempt(
-        self, call: StepCall, key: str, number: int, began: float, *, undoes: bool
+        self, call: StepCall, execution: Execution, began: float, until: float | None, *, undoes: bool
     ) -> StepRecord:
-        function, name, timeout_s = call.function, call.name, call.timeout_s
-        if undoes and call.undo:
-            function, name, timeout_s = call.undo, f"undo {name}", None
-        own = None
+        function, name = (
+            (call.undo, f"undo {call.name}") if undoes and call.undo else (call.function, call.name)
+        )
+        key, number, own = execution.pages.prefix[:-1], execution.pages.tries.failures + 1, None
         if isinstance(function, SelfRecording):
             own = StepRecord(name, b"", self._detail(call, number, began))
-        until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        execution = StepExecution(self.journal, key, self.report, own)
+        running = RunningStep(key, self.report)
         span, metadata = stepping(self._span, self.head, name, number)
         CURRENT.set(
             Call(
@@ -325,20 +357,26 @@ class Run(OwnedRun, Player):
                 self._runtime.bindings,
                 until,
                 metadata,
-                execution=execution,
+                execution=execution if own is None else FinalStep(self.journal, key, own),
                 span=span,
                 session=self.session,
+                work=running,
             )
         )
-        with span or UNTRACED:
-            working: Any = function(*isolated(call.arguments))
+
+        def work() -> Coro[Any]:
+            start: Any = (
+                function.options(id=running.step_key).run if isinstance(function, Workflow) else function
+            )
+            working: Any = start(*isolated(call.arguments))
             if not asyncio.iscoroutine(working):
                 raise Stuck(f"the step {call.name!r} is not an `async def` function")
             if until is not None:
-                working = within(working, until, partial(_late, call))
-            elif isinstance(function, Workflow):
-                working = self.waits.child(call, working)
-            result, encoded = await working, b""
+                return within(working, until, partial(_late, call))
+            return self.waits.child(call, working) if isinstance(function, Workflow) else working
+
+        with span or UNTRACED:
+            result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
         if not undoes:
             try:
                 encoded = call.result.encode(result)
@@ -392,11 +430,16 @@ class Run(OwnedRun, Player):
         took_s = now - began if now > began else 0.0
         return encode(Detail(now, self.payloads.mark(call.digest), cause, attempts, took_s, seen=self.seen))
 
-    def _is_transient(self, function: object, error: BaseException) -> bool:
-        """Return whether another attempt may succeed. Declared errors and failed children are final."""
-        if self.is_declared(error) or (isinstance(function, Workflow) and isinstance(error, RemoteError)):
-            return False
-        return not isinstance(error, CoterieError) or isinstance(error, _TRANSIENT)
+    def _is_answer(self, function: object, error: BaseException) -> bool:
+        return self._is_final(function, error) and not isinstance(error, Lost | Left | Parked)
+
+    def _is_final(self, function: object, error: BaseException) -> bool:
+        """Return whether another attempt would end in the same way, as after a failed child."""
+        if isinstance(error, Lost | Left | Stuck) or self.is_declared(error):
+            return True
+        if isinstance(error, RemoteError):
+            return isinstance(function, Workflow)
+        return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
 
 
 def _text(error: BaseException) -> str:

@@ -47,8 +47,9 @@ _KEYS_PER_RUN = 6
 """To take a run from a queue: its head and its place, a check of each, and its old and its new index."""
 _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
-_MAX_TAKEOVERS = 10
-"""A run is parked after this many takeovers in a row without a new record."""
+_MAX_TAKEOVERS = 20
+"""A run is parked after this many takeovers in a row without a new record. It is for a body that kills its
+node: the supervisor finds a step that does much sooner."""
 _GRACE_S = 0.02
 """When a timer fires, the other nodes leave the run to the node it is assigned to for this long."""
 _FIRST_PAGE = 32
@@ -81,7 +82,7 @@ class Runner(Runs):
     def _claimed_at_start(self, head: Head) -> Head:
         return self._owned(head) if head.ready and self.workload.has_room and not head.queue else head
 
-    async def _commit_start(self, draft: Draft, step: Step | None, head: Head) -> bool:
+    async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
         claimed = head.status is Status.RUNNING and self.keys.head(head.path) in draft.puts
         committing = self._commit(draft, step, head.id.encode())
         return await self._claim(committing, [head] if claimed else [], adopted=False)

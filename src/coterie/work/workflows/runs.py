@@ -31,6 +31,7 @@ from ...errors import (
 )
 from ...kernel import Attempts, Operations, Retention, Runtime, Step
 from ...kernel.clock import ClusterClock
+from ...kernel.executions import PLAIN
 from ...kernel.membership import Member, MembershipBlock, MemberState
 from ...kernel.questions import Question
 from ...ports import Entropy, Store
@@ -60,7 +61,6 @@ from .records import (
     read_signals,
 )
 from .signals import Message
-from .steps import StepExecution
 from .tracing import starting
 
 __all__ = ["POLL_S", "WAKE", "Runs", "Start"]
@@ -132,13 +132,11 @@ class Runs:
 
     # Starts and signals.
 
-    async def start(self, start: Start, step: Step | None = None) -> str:
+    async def start(self, start: Start, step: Step = PLAIN) -> str:
         """Start a run unless there is one with this id, and return its id. The same commit records `step`."""
         path, is_small = path_of(start.workflow.name, start.id), len(start.arguments) <= INLINE_BYTES
         async for failed in Attempts(self.entropy):
-            draft, execution = Draft(self.store), current().execution
-            if isinstance(execution, StepExecution):  # A step may start a run only while it owns its own.
-                draft.fences.append(execution.owner)
+            draft = Draft(self.store)
             if not failed and is_small and start.message is None and not start.options.debounce_s:
                 # Most ids are new, so spare the read. If this one is not, the commit fails.
                 draft.reads[self.keys.head(path)] = None
@@ -147,7 +145,7 @@ class Runs:
                 return head.id
         raise Conflict(f"the run {path} changed during each attempt to start it")
 
-    async def signal(self, path: str, message: Message, step: Step | None = None) -> None:
+    async def signal(self, path: str, message: Message, step: Step = PLAIN) -> None:
         """Send a run a signal. The same commit records `step`."""
         async for _ in Attempts(self.entropy):
             draft = Draft(self.store)
@@ -156,13 +154,13 @@ class Runs:
                 return
         raise Conflict(f"the run {path} changed during each attempt to give it a signal")
 
-    async def _commit_start(self, draft: Draft, step: Step | None, head: Head) -> bool:
+    async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
         return await self._commit(draft, step, head.id.encode()) is not None
 
-    async def _commit(self, draft: Draft, step: Step | None, result: bytes = b"") -> int | None:
+    async def _commit(self, draft: Draft, step: Step, result: bytes = b"") -> int | None:
         """Commit a draft and return the revision, or None if it has to be drafted again."""
         try:
-            version = await draft.commit(step, result)
+            version = await draft.commit(step, result, always=step.keeps_answers)
         except (Conflict, LeaseLost) as error:
             if isinstance(error, Fenced):
                 raise

@@ -10,13 +10,13 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from types import coroutine
-from typing import Any, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
 
 from ...calls.resilience import Retry
 from ...errors import InvalidArgument, InvalidConfiguration
-from ...kernel import Execution, Journal, Owner, SelfRecording, Step, StepRecord
+from ...kernel import SelfRecording
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
@@ -29,9 +29,9 @@ __all__ = [
     "ContinueCall",
     "Coro",
     "GatherCall",
+    "RunningStep",
     "SleepCall",
     "StepCall",
-    "StepExecution",
     "WaitCall",
     "ask",
     "body_here",
@@ -88,6 +88,13 @@ class Body:
         branch.prefix = f"{position}.{number:04}."
         return branch
 
+    def scope(self) -> NoReturn:
+        """Refuse what only a step may do, such as `once`."""
+        raise InvalidArgument("the body of a workflow cannot do this", hint="do it in a step")
+
+    def forked(self, task: object) -> None:
+        """Do nothing: a body cannot await a task."""
+
     def number(self, name: str) -> str:
         """Return the position of the call that is being made. Positions sort in the order of the calls."""
         self._calls += 1
@@ -111,6 +118,7 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     retry: Retry | None
     timeout_s: float | None
     pivot: bool
+    repeatable: bool
 
     @property
     def is_transaction(self) -> bool:
@@ -160,29 +168,17 @@ class ContinueCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 Awaited: TypeAlias = StepCall | SleepCall | GatherCall | WaitCall | ContinueCall
 
 
-class StepExecution(Execution):
-    """The execution of one step: what the function changes through handles happens once.
+class RunningStep(NamedTuple):
+    """The step that the running code belongs to. `key` is that of its record."""
 
-    With `own`, the first change is the step itself, and its commit writes that record.
-    """
-
-    def __init__(
-        self,
-        journal: Journal,
-        key: str,
-        report: Callable[[str, bytes], Awaitable[None]],
-        own: StepRecord | None = None,
-    ) -> None:
-        Execution.__init__(self, journal, f"{key}/", None if own is None else Step(journal, key, own))
-        self.owner: Owner = journal.owner
-        self.report: Callable[[str, bytes], Awaitable[None]] = report
-        """Stores the run's answer to the query with a name."""
-        self._key = key
+    key: str
+    report: Callable[[str, bytes], Awaitable[None]]
+    """Stores the run's answer to the query with a name."""
 
     @property
     def step_key(self) -> str:
         """The idempotency key of the step, also in its undo."""
-        return hashlib.blake2b(self._key.removesuffix(UNDO).encode(), digest_size=16).hexdigest()
+        return hashlib.blake2b(self.key.removesuffix(UNDO).encode(), digest_size=16).hexdigest()
 
 
 def step(
@@ -193,6 +189,7 @@ def step(
     retry: Retry | None = None,
     timeout_s: float | None = None,
     pivot: bool = False,
+    repeatable: bool = False,
     name: str = "",
 ) -> Coro[R]:
     """Call `fn(*args)` and record the result. When the body is replayed, return the recorded result.
@@ -205,7 +202,8 @@ def step(
     Any other step is undone if it may have had an effect, so its `undo` must also be correct if it had none.
 
     `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
-    each attempt. Errors that the app declares are raised at once, without retries.
+    each attempt. Errors that the app declares are raised at once, without retries. An outage is no attempt.
+    A `repeatable` step is safe to run again from the top: it gets no journal, and never diverges.
 
     A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
     unless the pivot itself raises a declared error or certainly had no effect.
@@ -233,7 +231,20 @@ def step(
     recognized = digest(name, args)
     kept = args if undo is None else isolated(args)  # The body may change them before the undo runs.
     return ask(
-        StepCall(body, body.number(name), name, fn, kept, recognized, result, undo, retry, timeout_s, pivot)
+        StepCall(
+            body,
+            body.number(name),
+            name,
+            fn,
+            kept,
+            recognized,
+            result,
+            undo,
+            retry,
+            timeout_s,
+            pivot,
+            repeatable,
+        )
     )
 
 
@@ -318,13 +329,13 @@ def step_key() -> str:
     return step_here("step_key()").step_key
 
 
-def step_here(what: str) -> StepExecution:
+def step_here(what: str) -> RunningStep:
     """Return the step that calls `what`; raise `InvalidArgument` outside a step."""
     here = CURRENT.get(None)
-    execution = None if here is None else here.execution
-    if not isinstance(execution, StepExecution):
+    running = None if here is None else here.work
+    if not isinstance(running, RunningStep):
         raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow")
-    return execution
+    return running
 
 
 @coroutine

@@ -9,9 +9,10 @@ import msgspec
 
 from ...kernel import StepRecord
 from ...kernel.commits import joined
+from ...kernel.executions import is_cancelled
 from ...ports.background import cancel_and_wait
 from ...ports.store import Commit, Put
-from .ownership import OwnedRun, is_cancelled
+from .ownership import OwnedRun
 from .player import Left, Player
 from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode
 from .runs import POLL_S

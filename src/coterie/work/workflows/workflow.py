@@ -11,10 +11,10 @@ from itertools import islice
 from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
+from msgspec.structs import replace
 
 from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked, TooLarge
-from ...kernel import Execution, current_step
-from ...kernel.execution import before_effect
+from ...kernel.executions import RecordedStep, begin_step, recorded
 from ...kernel.tenancy import tenant_prefix
 from ...ports.context import CURRENT, current, load_session, note_failure
 from ...state.strong.draft import Chore, Draft
@@ -72,13 +72,18 @@ class Handle(Generic[R]):
         `Parked` if it needs a person, or `NotFound`. If the caller is cancelled or its deadline passes, the
         run continues.
         """
-        runs = await self._runs()
-        head = await runs.wait(self.path)
+        runs = self.workflow.runs()
+
+        async def settled() -> Head:
+            head = await (await self._runs()).wait(self.path)
+            return replace(head, arguments=b"", result=await runs.payloads(self.path).read(head.result))
+
+        head = await recorded(f"result of {self.path}", settled, Head, keys=self.workflow.encrypt)
         load_session(head.seen)
         if head.status is Status.DONE:
             # The run may be one of another version.
             began: WorkflowDefinition[..., R] = runs.workflows.get(head.workflow, self.workflow)
-            return began.result.decode(await runs.payloads(self.path).read(head.result))
+            return began.result.decode(head.result)
         if head.cause is not None and head.has_ended:
             raise runs.errors.from_failure(head.cause.failure)
         raise Parked(f"the run {self.path} is parked: {head.error}", hint="fix the cause, then resume it")
@@ -119,9 +124,10 @@ class Handle(Generic[R]):
         The same id with another value raises `KeyReused`.
         """
         runs, message = await self._runs(), signal.message(value, id)
-        step = await current_step(f"signal {signal.name} to {self.path}")
-        if step is None or step.result is None:
-            await _acting(runs.signal(self.path, message, step))
+        name = f"signal {signal.name} to {self.path}"
+        async with begin_step(name, message.digest, id, keys=self.workflow.encrypt) as step:
+            if step.record is None:
+                await _acting(runs.signal(self.path, message, step))
 
     def staged(self, draft: Draft, message: Message, /) -> None:
         """Implement `Transaction.signal`."""
@@ -131,11 +137,15 @@ class Handle(Generic[R]):
             await runs.check_access(self.workflow.name, path, self.id, draft)
             await runs.draft_signal(draft, path, message)
 
+        draft.ask("signal", path, message.name, message.digest, message.id, keys=self.workflow.encrypt)
         _defer(draft, deliver)
 
     async def query(self, query: Query[A]) -> A | None:
         """Return the run's latest answer to `query`, or None. This also works after the run has ended."""
-        shown = await (await self._runs()).query(self.path, query.name)
+        read = partial((await self._runs()).query, self.path, query.name)
+        shown = await recorded(
+            f"query {query.name} of {self.path}", read, bytes | None, keys=self.workflow.encrypt
+        )
         return None if shown is None else query.codec.decode(shown)
 
     async def follow(self, query: Query[A]) -> AsyncIterator[A]:
@@ -182,13 +192,22 @@ class Starter(Generic[P, R]):
 
     async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a run, or find the one with this id, and return its handle."""
-        workflow, here, id_ = self._workflow, current(), self._options.id
-        if not id_ and here.execution is not None:
-            id_ = workflow.id_here(here.execution)
-        start = workflow.to_start(args, kwargs, self._options, self._message, id_)
-        await before_effect(here)
-        id_ = await _acting(workflow.runs().start(start))
+        workflow = self._workflow
+        start = workflow.to_start(args, kwargs, self._options, self._message, self._options.id)
+        async with begin_step(
+            f"start {workflow.name}", *self._identity(start), keys=workflow.encrypt
+        ) as step:
+            if isinstance(step, RecordedStep) and step.record is not None:
+                id_ = step.answer.decode()
+            else:
+                id_ = await _acting(workflow.runs().start(start, step))
         return Handle(workflow, id_.removeprefix(workflow.id_prefix()))
+
+    def _identity(self, start: Start) -> tuple[object, ...]:
+        """Return what tells a start from others, for an execution that makes it again."""
+        options, message = self._options, self._message
+        signal = message and (message.name, message.digest, message.id)
+        return self._workflow.id_prefix(), options.id, options.after_s, options.at, start.digest, signal
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the one with this id, and wait for its result."""
@@ -198,7 +217,10 @@ class Starter(Generic[P, R]):
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
         workflow, options = self._workflow, self._options
-        start = workflow.to_start(args, kwargs, options, self._message, options.id)
+        start = workflow.to_start(
+            args, kwargs, options, self._message, options.id or draft.new_id(workflow.runs().entropy)
+        )
+        draft.ask("start", workflow.name, self._identity(start), keys=workflow.encrypt)
         if options.debounce_s:
             raise InvalidArgument(
                 "a transaction cannot start a debounced run", hint="start it after the transaction"
@@ -398,10 +420,6 @@ class Workflow(WorkflowDefinition[P, R]):
     def id_prefix(self) -> str:
         """Return what the stored ids of the caller's runs begin with. Empty without `per_tenant`."""
         return tenant_prefix(self) if self.per_tenant else ""
-
-    def id_here(self, execution: Execution) -> str:
-        """Return the id for the next run that `execution` starts. It is the same on every attempt."""
-        return execution.key(f"workflow {self.name}")
 
     def on_schedule(self, name: str) -> Callable[[float], Coro[Handle[R]]]:
         """Return what starts the run of the schedule `name` for a tick, in seconds since 1970.

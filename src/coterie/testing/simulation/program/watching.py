@@ -7,7 +7,9 @@ from typing import Any, TypeAlias
 
 from ....engines.memory.store import MemoryStore
 from ....engines.memory.watches import MemoryWatch
+from ....events.checkpoints import PARKED
 from ....kernel import Kind, Observer, Operation
+from ....kernel.executions import TRIES
 from ....kernel.names import unquoted
 from ....ports.store import Batch
 from ....state.coordination.lock_machine import Mode
@@ -204,6 +206,8 @@ class Journal(MemoryWatch):
         for change in batch.changes:
             if change.value is None:
                 self._committed.discard(change.key)
+            elif change.key.endswith((f"/{TRIES}", f"/{PARKED}")):
+                continue  # These are no steps, and are rewritten.
             elif change.key in self._committed:
                 execution, _, step = change.key[len(self.prefix) :].rpartition("/")
                 self._notebook.repeated_steps.append(f"step {step.lstrip('0')} of {execution}")

@@ -1,0 +1,87 @@
+"""Executions: code that runs again after a crash or an error, and whose effects happen once.
+
+An idempotent call, a tick, the handling of an event, a workflow's step, an actor's message and a reminder are
+all executions. They share one promise:
+
+    After any interruption, Coterie's data is what some uninterrupted run would have left, given the latest
+    answers from outside. Otherwise the execution is parked before its next effect.
+
+Read the modules in this order. `docs/kernel.md` numbers the rules that they refer to.
+
+    steps       what a handle does to take part: each of its operations is a step
+    execution   one attempt: it replays the journal, and then records what is new
+    replay      gives each record to the branch that asks for it, or finds that the code has diverged
+    pages       how the records of one execution are stored
+    journal     where they are stored, and who may write there
+    once        records a value from outside
+    supervisor  what follows a failure: another attempt, or none
+"""
+
+from .branches import follow_branches
+from .execution import Execution, Section
+from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
+from .once import once
+from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
+from .pages import EFFECT, TRIES, Tries
+from .records import Ask, RecordKind, digest_of
+from .steps import (
+    PLAIN,
+    FinalStep,
+    Intent,
+    NoEffects,
+    RecordedStep,
+    Scope,
+    Step,
+    begin_step,
+    called_without_effects,
+    recorded,
+    recorded_scan,
+    recording,
+    within_scope,
+)
+from .supervisor import SUSPECT, Again, Done, Failed, RetryPolicy, Supervisor
+
+__all__ = [
+    "EFFECT",
+    "OUTAGES",
+    "PLAIN",
+    "SUSPECT",
+    "TRIES",
+    "Again",
+    "Ask",
+    "Done",
+    "Execution",
+    "Failed",
+    "FinalStep",
+    "GlobalTransactions",
+    "Intent",
+    "Journal",
+    "NoEffects",
+    "Owner",
+    "Payloads",
+    "RecordKind",
+    "RecordedStep",
+    "RetryPolicy",
+    "Scope",
+    "Section",
+    "SelfRecording",
+    "Step",
+    "StepRecord",
+    "Supervisor",
+    "Tries",
+    "begin_step",
+    "called_without_effects",
+    "digest_of",
+    "follow_branches",
+    "is_cancelled",
+    "is_outage",
+    "is_panic",
+    "once",
+    "outage_pause_s",
+    "patiently",
+    "read_record",
+    "recorded",
+    "recorded_scan",
+    "recording",
+    "within_scope",
+]

@@ -1,0 +1,344 @@
+"""`Execution`: one attempt at code whose effects happen once.
+
+The attempt first replays what earlier ones have recorded, and is live from then on. What the code sees waits
+in memory, and is stored in the commit of its next effect (rule 2). So code that only reads pays nothing.
+
+A block calls `run`, and hands a failure to the `Supervisor`. Handles reach the execution through their steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, NamedTuple, Self, TypeVar
+
+from ...errors import Conflict, CoterieError, Diverged, Fenced, Outcome, Unavailable, outcome_of
+from ...ports.context import Caller, current
+from ...ports.store import Commit, Store
+from .branches import Branch, Branches
+from .journal import Journal, Payloads
+from .outages import is_cancelled, is_outage, is_panic
+from .pages import Pages, Send
+from .records import Ask, Record, RecordKind
+from .replay import END, Replay
+
+__all__ = ["Execution", "Section", "never", "ownership_lost"]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("coterie.executions")
+
+_MAX_SEEN_BYTES = 16 * 1024 * 1024
+"""How much the code may see between two effects."""
+_RECORD_BYTES = 100
+"""About how much memory a record takes beside its name and its answer."""
+
+
+def never(_error: BaseException) -> bool:
+    """Say of any error that it is not final."""
+    return False
+
+
+class Section(NamedTuple):
+    """A part of a branch that holds a lock (rule 8)."""
+
+    lock: str
+    branch: Branch
+    effects: int
+    """How many effects the execution had had when the section began."""
+    is_intact: bool
+    """False if another has held the lock since an earlier attempt was in this section."""
+
+
+class Execution:
+    """One attempt at the execution whose pages are under `prefix` in `journal`.
+
+    `new` says that there was certainly no attempt before. Code that is `repeatable` is not recorded, and its
+    writes are merely fenced (rule 7). `before_effect` is awaited before anything is stored.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        prefix: str,
+        *,
+        new: bool = False,
+        repeatable: bool = False,
+        before_effect: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.pages: Pages = Pages(journal, prefix)
+        self.repeatable: bool = repeatable
+        self.is_over: bool = False
+        """Whether the code has returned. What the tasks that outlive it do is not recorded."""
+        self.effects: int = 0
+        """How many effects and calls the code has had so far, replayed or live."""
+        self.has_written: bool = False
+        """Whether this attempt has sent a commit."""
+        self.has_called: bool = False
+        """Whether it has come to an intent."""
+        self.in_doubt: bool = False
+        """Whether the Store may have pages that it does not know of."""
+        self._loaded = new
+        self._before_effect = before_effect
+        self._changed = asyncio.Event()
+        self.branches: Branches = Branches(self._changed.set)
+        self._replay: Replay | None = None
+        self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference.
+        self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.
+        self._stopped: BaseException | None = None
+        self._warned = False
+        self._seen_bytes = 0
+        self._broken: list[Section] = []
+
+    @classmethod
+    def called_by(cls, caller: Caller, store: Store, payloads: Payloads | None) -> Self:
+        """Return the execution of a method that another execution calls. Its pages are among the caller's."""
+
+        async def lease() -> int:
+            return caller.lease
+
+        journal = Journal(store, caller.prefix, owner=caller, lease=lease, payloads=payloads)
+        return cls(journal, caller.prefix, new=not caller.resent)
+
+    # For the block that runs the code.
+
+    async def load(self) -> None:
+        """Read the journal, unless that is known."""
+        if not self._loaded:
+            await self.reload()
+
+    async def reload(self) -> None:
+        """Read the journal."""
+        await self.pages.load()
+        self._loaded = True
+
+    async def run(
+        self, work: Callable[[], Awaitable[T]], is_final: Callable[[BaseException], bool] = never
+    ) -> T:
+        """Return what `work` returns. An error that `is_final` ends the execution, just as a result does."""
+        await self.load()
+        if self.pages.records and not self.repeatable:
+            self._replay = Replay(self.pages.records, self.branches, self._changed)
+            self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
+        try:
+            result = await work()
+        except Exception as error:
+            if self._stopped is None and is_final(error):
+                await self.end()
+            raise
+        await self.end()
+        return result
+
+    async def end(self) -> None:
+        """Raise unless the code, which has ended, has done all that earlier attempts did (rule 5)."""
+        if self.is_over:
+            return
+        await self.recall(END)
+        async with self._turn:  # A task that outlives the code may be in a commit.
+            self._check()
+            self.is_over = True
+        if self.has_called:
+            try:
+                await self.pages.survey()  # So that the block deletes the pages of callees as well.
+            except CoterieError:
+                self.in_doubt = True
+
+    async def answer(self, work: Callable[[], Awaitable[T]], is_kept: Callable[[BaseException], bool]) -> T:
+        """Run a call, which its caller may repeat. Any ordinary exception is a reply, and so an end.
+
+        The method runs again after an error, unless that `is_kept`.
+        """
+        try:
+            return await self.run(work, lambda error: not is_outage(error))
+        except BaseException as error:
+            cause = self.cause_of(error)
+            self.is_over = self.is_over and is_kept(cause)
+            if not is_cancelled():
+                await self.trim()
+            if isinstance(cause, CoterieError) and is_outage(cause) and self.has_effects:
+                cause.outcome = Outcome.UNKNOWN
+            if is_panic(cause):  # In a task of its own, it would end the process.
+                raise RuntimeError(f"the method has raised {cause!r}") from cause
+            if cause is error:
+                raise
+            raise cause from error
+
+    def stop(self, why: BaseException) -> None:
+        """End the attempt as a crash would: from now on, each step raises. The first reason counts."""
+        self._stopped = self._stopped or why
+        if self._replay is not None:
+            self._replay.abort()
+
+    def cause_of(self, error: BaseException) -> BaseException:
+        """Stop, and return why the attempt has failed: `error`, unless that only followed from another."""
+        stopped = self._stopped
+        self.stop(error)
+        if isinstance(stopped, CoterieError) and not (
+            isinstance(error, asyncio.CancelledError) and is_cancelled()
+        ):
+            return stopped
+        return error
+
+    async def trim(self) -> None:
+        """After a failure, make the calls that have changed nothing count as reads (rule 3)."""
+        async with self._turn:
+            if self.has_called and not self.in_doubt:
+                self.in_doubt = True  # If this fails, the next attempt sends the calls again.
+                with suppress(CoterieError):
+                    await self.pages.trim()
+                    self.in_doubt = False
+
+    @property
+    def has_effects(self) -> bool:
+        """Whether any attempt may have had an effect. Ask after `end` or `trim`."""
+        return self.in_doubt or self.pages.have_effects
+
+    # For steps.
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the attempt has failed."""
+        return self._stopped is not None
+
+    def scope(self) -> Execution | None:
+        """Return what records the steps of the running code."""
+        return None if self.is_over else self
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Note that the running code has created a task."""
+        self.branches.add(task)
+
+    def may_add(self, ask: Ask) -> bool:
+        """Return whether a replay is under way that has no record of anything like `ask`."""
+        return self._replay is not None and bool(self._replay.unmatched) and not self._replay.has(ask)
+
+    async def recall(self, ask: Ask) -> Record | None:
+        """Return the record of `ask`, or None once it is certain that the operation is a new one."""
+        if self._stopped is None and self._replay is not None and not self._replay.is_over:
+            record = await self._replay.take(ask, self.branches.current())
+            if record is not None:
+                self._note(record)
+                current().acted |= record.kind is not RecordKind.READ
+                return record
+        self._check()
+        if self._broken and ask is not END:
+            self._check_sections(ask)
+        return None
+
+    async def saw(self, record: Record) -> None:
+        """Add an answer to the next page. Call it last before the code gets the answer."""
+        async with self._turn:
+            self._check()
+            self._note(record)
+            self._seen_bytes += len(record.name) + len(record.answer) + _RECORD_BYTES
+            if self._seen_bytes <= _MAX_SEEN_BYTES:
+                self.pages.records.append(record)
+
+    async def commit(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
+        """Make an effect, and store `records` with it. Raises `Conflict` only for the checks of `commit`."""
+        async with self._turn:
+            self._check()
+            if self._seen_bytes > _MAX_SEEN_BYTES:
+                raise Diverged(
+                    f"the code has read more than {_MAX_SEEN_BYTES >> 20} MiB since its last effect, "
+                    f"which is too much to record before {records[-1].name!r}",
+                    hint="if it is safe to run again from the top, declare it with repeatable=True",
+                )
+            if self._before_effect is not None:
+                await self._before_effect()
+            self.has_written = True
+            try:
+                version = await self.pages.append(records, commit, send)
+            except BaseException as error:
+                if outcome_of(error) is Outcome.UNKNOWN:
+                    self.in_doubt = True
+                    self.stop(error if isinstance(error, CoterieError) else _abandoned(records[-1].name))
+                elif isinstance(error, Conflict):
+                    await self.explain(error, self.pages.next_conditions())
+                raise
+            self._seen_bytes = 0
+            for record in records:
+                self._note(record)
+            return version
+
+    async def explain(self, refusal: Conflict, conditions: Commit) -> None:
+        """Stop if `conditions` are why a commit was refused, and raise what the code should see instead."""
+        if (lost := await ownership_lost(self.pages.journal.store, conditions)) is not None:
+            self.stop(lost)
+            if not isinstance(refusal, Fenced):  # The program's own fence has its own error.
+                raise lost from refusal
+
+    async def withdraw(self, intent: Record, reply: Record) -> None:
+        """Let `trim` drop an intent whose call has certainly had no effect."""
+        async with self._turn:
+            intent.kind = RecordKind.INTENT
+            self.pages.records.append(reply)
+
+    def abandon(self, ask: Ask) -> None:
+        """Stop, because the code has cancelled an effect whose outcome is not known yet."""
+        self.stop(_abandoned(ask.name))
+
+    def enter(self, lock: str, *, intact: bool) -> Section:
+        """Begin a section. Unless it is `intact`, it may only be replayed."""
+        section = Section(lock, self.branches.current(), self.effects, intact)
+        if not intact:
+            self._broken.append(section)
+        return section
+
+    def leave(self, section: Section) -> None:
+        """End a section."""
+        self._broken = [each for each in self._broken if each is not section]
+
+    def _note(self, record: Record) -> None:
+        self.effects += record.kind in {RecordKind.EFFECT, RecordKind.INTENT}
+
+    def _check(self) -> None:
+        if (why := self._stopped) is None:
+            return
+        if is_outage(why) and not self._warned:
+            self._warned = True
+            _log.warning(
+                "code went on after an outage, but its attempt is over and will be repeated: %s. "
+                "For a fallback, declare one on the client, or catch the error inside of once(function)",
+                why,
+            )
+        raise (
+            why
+            if isinstance(why, Exception)
+            else Unavailable("the attempt that this task belongs to is over")
+        )
+
+    def _check_sections(self, ask: Ask) -> None:
+        branch = f"{self.branches.current().name}."
+        for section in self._broken:
+            if branch.startswith(f"{section.branch.name}."):
+                error = Diverged(
+                    f"the code was interrupted while it held {section.lock}, and another has held it since. "
+                    f"{ask.name!r} could undo the other's work",
+                    hint="look at the data, and restart or end the work. A transaction is never half done",
+                )
+                self.stop(error)
+                raise error
+
+
+async def ownership_lost(store: Store, conditions: Commit) -> Unavailable | None:
+    """Return an error if `conditions` no longer hold. That is the node's trouble, so it is an outage."""
+    try:
+        await store.commit(conditions)
+    except Conflict:
+        return Unavailable(
+            "this attempt no longer owns the work",
+            hint="the next one continues where it has stopped",
+            outcome=Outcome.NOT_APPLIED,
+        )
+    return None
+
+
+def _abandoned(name: str) -> RuntimeError:
+    return RuntimeError(
+        f"{name!r} was cancelled while it may have taken effect, so the attempt cannot go on. "
+        "To limit the time of a call and continue without it, do both inside of once(function)"
+    )

@@ -1,0 +1,153 @@
+"""`Journal`: a part of the Store in which one owner records what has been done.
+
+Its own entries are the results of whole executions: the steps of a run, or the events of a partition. Below
+each of them, after a further slash, lie the `Pages` of that execution.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
+
+import msgspec
+
+from ...ports.codec import record_decoder
+from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
+from ..reading import read_all
+
+__all__ = ["GlobalTransactions", "Journal", "Owner", "Payloads", "SelfRecording", "StepRecord", "read_record"]
+
+
+class Owner(Protocol):
+    """The right of a node to run an execution, such as a lease."""
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """Checks that succeed for exactly as long as the node owns the execution."""
+        ...
+
+    @property
+    def fences(self) -> tuple[Fence, ...]:
+        """Fences that no earlier owner can pass once this one has passed them."""
+        ...
+
+
+class Payloads(Protocol):
+    """How the results of steps are kept, if not as they are."""
+
+    async def keep(self, value: bytes) -> bytes:
+        """Return what to write in place of `value`."""
+        ...
+
+    async def read(self, kept: bytes) -> bytes:
+        """Return the value that `keep` was given."""
+        ...
+
+
+class SelfRecording:
+    """A function whose only commit also records its result, if it runs within an execution."""
+
+    __slots__ = ()
+
+
+class StepRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """An entry of a journal."""
+
+    name: str
+    result: bytes = b""
+    detail: bytes = b""
+    """What the block that runs the execution adds."""
+    global_id: str = ""
+    """The transaction over several databases that the step has decided; see `GlobalTransactions`."""
+
+
+class GlobalTransactions(Protocol):
+    """The transactions over several databases. A node has this in its `bindings`, by this type."""
+
+    async def conclude(self, global_id: str) -> bool | None:
+        """Return once the databases have ended a transaction: whether it has committed, None if it is over.
+
+        Nobody can commit it afterwards if it was not decided. Raises `Unavailable` if a database does not
+        answer, and `HeuristicOutcome` if somebody has to fix one.
+        """
+        ...
+
+
+_encode = msgspec.msgpack.Encoder().encode
+read_record: Callable[[bytes], StepRecord] = record_decoder(StepRecord, "a step of an execution")
+
+
+async def _no_lease() -> int:
+    return 0
+
+
+class Journal:
+    """The records under `prefix` in the Store, for the node that owns them.
+
+    `lease` returns the lease for a new record; without it, the owner has to delete them. `new` says that
+    there are certainly no records yet. `payloads` says how results are kept.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        prefix: str,
+        *,
+        owner: Owner,
+        lease: Callable[[], Awaitable[int]] = _no_lease,
+        new: bool = False,
+        payloads: Payloads | None = None,
+    ) -> None:
+        self.store: Store = store
+        self.prefix: str = prefix
+        self.owner: Owner = owner
+        self.lease: Callable[[], Awaitable[int]] = lease
+        self.keys: set[str] = set()
+        """The keys of all records and pages that there may be in the Store."""
+        self._payloads = payloads
+        self._records: dict[str, tuple[StepRecord, int]] | None = {} if new else None
+        self._added: dict[str, tuple[StepRecord, int]] = {}  # A read that is in progress may miss these.
+        self._reading = asyncio.Lock()
+
+    @property
+    def records(self) -> Mapping[str, tuple[StepRecord, int]] | None:
+        """What `read` returns, if it need not ask the Store."""
+        return self._records
+
+    async def read(self) -> Mapping[str, tuple[StepRecord, int]]:
+        """Return each record with its version, by key, but no pages. The Store is read only once."""
+        async with self._reading:
+            if self._records is None:
+                entries = await read_all(self.store, self.prefix)
+                own = (entry for entry in entries if "/" not in entry.key[len(self.prefix) :])
+                records = {entry.key: (await self.open(entry.value), entry.version) for entry in own}
+                self.keys.update(entry.key for entry in entries)
+                self._records, self._added = self._added | records, {}
+            return self._records
+
+    def add(self, key: str, record: StepRecord) -> None:
+        """Note that `record` was committed."""
+        (self._added if self._records is None else self._records)[key] = (record, ABSENT)
+
+    def forget(self) -> None:
+        """Read the Store again the next time: a commit without an answer may have added a record."""
+        self._records = None
+
+    def conditions(self, key: str) -> Commit:
+        """Return what a commit that records `key` must demand: the node is the owner, and the first."""
+        return Commit((), (), (*self.owner.checks, Check(key, ABSENT)), self.owner.fences)
+
+    async def put(self, key: str, record: StepRecord, lease: int = 0) -> Put:
+        """Return the write of a record, for a commit under `conditions(key)`."""
+        if self._payloads is not None:
+            record = msgspec.structs.replace(record, result=await self._payloads.keep(record.result))
+        self.keys.add(key)
+        return Put(key, _encode(record), lease)
+
+    async def open(self, value: bytes) -> StepRecord:
+        """Return the record that `put` has written."""
+        record = read_record(value)
+        if self._payloads is None:
+            return record
+        return msgspec.structs.replace(record, result=await self._payloads.read(record.result))

@@ -1,0 +1,197 @@
+"""`Pages`: how the Store keeps the records of one execution.
+
+    tries            how often it has failed; absent until then
+    <number>         a page: an effect, and all that the code had seen since the page before
+    <number>.<part>  the beginning of a page that is too large for one entry
+    <key>/...        the pages of the call that was made with this key, written by the callee
+
+A page is written once, in the commit of its effect. That commit demands that the node is the owner, that the
+page is absent, and that `tries` is unchanged. So rewriting `tries` ends an attempt: none of its commits can
+land afterwards, nor can those of its callees, however late they come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeAlias
+
+import msgspec
+
+from ...ports.codec import record_decoder
+from ...ports.context import Caller, load_session, save_session
+from ...ports.store import ABSENT, Check, Commit, Entry, Put, version_of
+from ..commits import erase, joined
+from ..reading import read_all
+from .journal import Journal, StepRecord, read_record
+from .records import Record, RecordKind, up_to_last_effect
+
+__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries"]
+
+Send: TypeAlias = Callable[[Commit], Awaitable[int]]
+"""Makes a commit, and returns its revision."""
+
+TRIES = "tries"
+EFFECT = "effect"
+"""The name of an entry that shows the caller that its call has changed something."""
+
+_PART_BYTES = 256 * 1024
+
+
+class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """What the attempts at an execution have met so far."""
+
+    failures: int = 0
+    deaths: int = 0
+    """How many nodes in a row have died in it."""
+    outages: int = 0
+    """How many attempts in a row have met an outage."""
+    due: float = 0.0
+    """When the next attempt may begin, in seconds since 1970."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_read_tries = record_decoder(Tries, "the attempts at an execution")
+_read_page = record_decoder(tuple[list[Record], str], "a page of an execution")
+
+
+class Pages:
+    """The records of the execution under `prefix`, for one attempt.
+
+    `records` has all that earlier attempts have stored, and then what this one has added, in order.
+    """
+
+    def __init__(self, journal: Journal, prefix: str) -> None:
+        self.journal: Journal = journal
+        self.prefix: str = prefix
+        self.records: list[Record] = []
+        self.tries: Tries = Tries()
+        self.keys: set[str] = set()
+        """Those of all entries that the Store may have. `survey` adds those of callees."""
+        self._stored = 0  # How many of the records are in the Store.
+        self._number = 0
+        self._changed: set[str] = set()  # The keys of the calls that are known to have had an effect.
+        self._lease: int | None = None
+        self._tries_version = ABSENT
+
+    @property
+    def is_final(self) -> bool:
+        """Whether all that the code has seen is stored, and followed by an effect."""
+        return not self.records or (
+            self._stored == len(self.records) and self.records[-1].kind is RecordKind.EFFECT
+        )
+
+    @property
+    def have_effects(self) -> bool:
+        """Whether any record counts as an effect, as far as the last `survey` has shown."""
+        return up_to_last_effect(self.records, self._changed) > 0
+
+    def conditions(self, *more: Check) -> Commit:
+        """Return a commit that succeeds for as long as this attempt may have effects."""
+        owner = self.journal.owner
+        tries = Check(self.prefix + TRIES, self._tries_version)
+        return Commit((), (), (*owner.checks, tries, *more), owner.fences)
+
+    def next_conditions(self) -> Commit:
+        """Return the conditions for the next page."""
+        return self.conditions(Check(self._key(self._number + 1), ABSENT))
+
+    def caller(self, intent: Record, *, resent: bool) -> Caller:
+        """Return where the callee of an intent keeps its pages, and on which conditions it may write them."""
+        # With the page of the intent among them, no late copy of the call acts once all this is deleted.
+        conditions = self.conditions(Check(self._key(intent.page), intent.version))
+        prefix = f"{self.prefix}{intent.answer.decode()}/"
+        return Caller(prefix, conditions.checks, conditions.fences, self._lease or 0, resent)
+
+    async def load(self) -> None:
+        """Read what earlier attempts have left."""
+        entries = {entry.key: entry for entry in await self.survey()}
+        self.records, self._stored, self._number = [], 0, 0
+        for key, entry in entries.items():
+            name = key[len(self.prefix) :]
+            if name == TRIES:
+                self.tries, self._tries_version = _read_tries(read_record(entry.value).result), entry.version
+            elif name.isdigit():
+                last = (await self.journal.open(entry.value)).result
+                parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]
+                records, seen = _read_page(b"".join([*(part.result for part in parts), last[1:]]))
+                self.records += records
+                self._note_stored(int(name), entry.version)
+                load_session(seen)
+                self._lease = entry.lease  # Pages expire together, or a replay would find only some.
+
+    async def survey(self) -> list[Entry]:
+        """Return all entries below the prefix, also those of callees."""
+        entries = await read_all(self.journal.store, self.prefix)
+        for entry in entries:
+            self._note(entry.key)
+            if "/" in entry.key[len(self.prefix) :] and read_record(entry.value).name == EFFECT:
+                self._changed.add(self._head(entry.key))
+        return entries
+
+    async def append(self, added: Sequence[Record], commit: Commit, send: Send) -> int:
+        """Send `commit` with a page of all records that are not stored yet, and of `added`."""
+        records = [*self.records[self._stored :], *added]
+        key, body = self._key(self._number + 1), _encode((records, save_session()))
+        conditions = self.next_conditions()
+        *parts, last = (body[at : at + _PART_BYTES] for at in range(0, len(body), _PART_BYTES))
+        for number, part in enumerate(parts):
+            put = await self._put(f"{key}.{number}", StepRecord("part", part))
+            await self.journal.store.commit(joined(Commit((put,)), conditions))
+        name = EFFECT if any(record.kind is RecordKind.EFFECT for record in records) else "intent"
+        put = await self._put(key, StepRecord(name, bytes([len(parts)]) + last))
+        version = await send(joined(commit, Commit((put,)), conditions))
+        self.records += added
+        self._note_stored(self._number + 1, version)
+        return version
+
+    async def trim(self) -> None:
+        """After a failed attempt, store the replies that count, and delete what follows the last effect."""
+        await self.survey()
+        kept = up_to_last_effect(self.records, self._changed)
+        dropped, self.records = self.records[kept:], self.records[:kept]
+        pages = [self._key(page) for page in sorted({each.page for each in dropped} - {0}, reverse=True)]
+        if pages:
+            self._stored = sum(0 < each.page < dropped[0].page for each in self.records)
+        store, checks = self.journal.store, self.conditions().checks
+        await erase(store, pages[:-1], checks)  # From the end, so that a crash leaves no gap.
+        if self._stored < kept:
+            await self.append((), Commit((), tuple(pages[-1:])), store.commit)
+        heads = {
+            *map(self._head, pages),
+            *(r.answer.decode() for r in dropped if r.kind is RecordKind.INTENT),
+        }
+        unwanted = sorted(key for key in self.keys if self._head(key) in heads)
+        await erase(store, unwanted, checks)
+        self.keys.difference_update(unwanted)
+        self.journal.keys.difference_update(unwanted)
+
+    async def count(self, tries: Tries, lease: int) -> None:
+        """Store `tries`, which ends all earlier attempts. Raises `Conflict` if another node is the owner."""
+        store, key = self.journal.store, self.prefix + TRIES
+        self._tries_version = version_of(await store.get(key))  # An earlier write may have lost its answer.
+        self._note(key)
+        put = Put(key, _encode(StepRecord(TRIES, _encode(tries))), lease)
+        self._tries_version = await store.commit(joined(Commit((put,)), self.conditions()))
+        self.tries = tries
+
+    def _key(self, page: int) -> str:
+        return f"{self.prefix}{page:09}"
+
+    def _head(self, key: str) -> str:
+        """Return the number of the page, or the key of the call, that an entry belongs to."""
+        return key[len(self.prefix) :].partition("/")[0].partition(".")[0]
+
+    def _note_stored(self, page: int, version: int) -> None:
+        for record in self.records[self._stored :]:
+            record.page, record.version = page, version
+        self._number, self._stored = page, len(self.records)
+
+    async def _put(self, key: str, record: StepRecord) -> Put:
+        self.keys.add(key)
+        if self._lease is None:
+            self._lease = await self.journal.lease()
+        return await self.journal.put(key, record, self._lease)
+
+    def _note(self, key: str) -> None:
+        self.keys.add(key)
+        self.journal.keys.add(key)

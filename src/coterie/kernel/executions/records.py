@@ -1,0 +1,92 @@
+"""What code asks of Coterie within an execution, and what is recorded of it. No I/O."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from ...ports.codec import UNENCODABLE, canonical
+from ...ports.codec.encryption import EncryptionKeys
+
+__all__ = ["REPLY_TO", "Ask", "Record", "RecordKind", "digest_of", "up_to_last_effect"]
+
+REPLY_TO = "the reply to "
+"""With the key of an intent, the name of the record of its reply."""
+
+
+class RecordKind(enum.IntEnum):
+    """What a record means for the records before it."""
+
+    READ = 0
+    """Nothing has changed. It only counts if an effect follows."""
+    EFFECT = 1
+    """Something has changed, so all that was seen before it is final."""
+    INTENT = 2
+    """A call is about to be sent. It counts as an effect, unless its reply is known and nothing changed."""
+    REPLY = 3
+    """It counts as an effect if its call has changed something."""
+
+
+class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    """One operation, and the answer that the code got."""
+
+    kind: RecordKind
+    name: str
+    digest: bytes = b""
+    answer: bytes = b""
+    """For an intent, its key."""
+    branch: str = ""
+    failed: bool = False
+    """Whether the answer is an error."""
+    global_id: str = ""
+    """As in `StepRecord`."""
+    page: int = 0
+    version: int = 0
+    """The number and the version of its page, once it is stored."""
+
+
+class Ask(msgspec.Struct, eq=False, gc=False):
+    """An operation, known by what it is and not by its position (rule 1)."""
+
+    name: str
+    """What it does, and to what: `put stock/tea`."""
+    digest: bytes = b""
+    """Of its arguments."""
+    keys: EncryptionKeys | None = None
+    """Those of the data that it is about. They protect its digest and its answer in the journal."""
+
+    def matches(self, record: Record) -> bool:
+        """Return whether `record` is of an equal operation."""
+        if record.name != self.name:
+            return False
+        if self.keys is None or not self.digest:
+            return record.digest == self.digest
+        return self.keys.is_mark(record.digest, self.digest)
+
+
+def digest_of(arguments: object) -> bytes:
+    """Return a digest that is the same for equal arguments, in any process. Empty if they have none."""
+    try:
+        return hashlib.blake2b(canonical(arguments), digest_size=8).digest()
+    except UNENCODABLE:
+        return b""
+
+
+def up_to_last_effect(records: Sequence[Record], changed: Collection[str]) -> int:
+    """Return how many of `records` are replayed (rule 3). `changed` has the keys of calls with an effect."""
+    replied: set[str] = set()
+    for count in range(len(records), 0, -1):
+        record = records[count - 1]
+        if record.kind is RecordKind.EFFECT:
+            return count
+        if record.kind is RecordKind.INTENT:
+            if (key := record.answer.decode()) in changed or key not in replied:
+                return count
+        elif record.name.startswith(REPLY_TO):
+            replied.add(key := record.name.removeprefix(REPLY_TO))
+            if record.kind is RecordKind.REPLY and key in changed:
+                return count
+    return 0

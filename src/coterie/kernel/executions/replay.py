@@ -1,0 +1,130 @@
+"""`Replay`: gives the records of earlier attempts to the code, in the order in which it got them then.
+
+A branch that asks for something waits until its record is the next one (rule 3). One that asks for something
+new waits until no record is left (rule 5). If the next record has no taker, and no branch can come up with
+one, the code has diverged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from ...errors import Diverged
+from ...ports.background import wait_at_most
+from .branches import Branch, Branches
+from .records import REPLY_TO, Ask, Record, RecordKind
+
+__all__ = ["END", "Replay", "diverged"]
+
+END = Ask("end")
+"""What the code asks for when it returns."""
+
+_PATIENCE_S = 600.0
+"""How long a replay waits for a branch that is busy elsewhere. It may be waiting for one that waits here."""
+_PARENT_PATIENCE_S = 10.0
+"""The same for a branch whose tasks all wait here. Most likely it is waiting for them."""
+_TURNS = 4
+"""How many turns of the event loop the code gets to start or to join tasks, before the next record."""
+
+
+class _Waiter(NamedTuple):
+    branch: Branch
+    ask: Ask
+    answer: asyncio.Future[Record | None]
+
+
+class Replay:
+    """The records that the code has yet to ask for. `run` delivers them."""
+
+    def __init__(self, records: Iterable[Record], branches: Branches, changed: asyncio.Event) -> None:
+        self.unmatched: deque[Record] = deque(records)
+        self.is_over: bool = False
+        self._names = Counter(record.name for record in self.unmatched)
+        self._branches = branches
+        self._changed = changed
+        self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
+
+    def has(self, ask: Ask) -> bool:
+        """Return whether any of the unmatched records has the name of `ask`."""
+        return self._names[ask.name] > 0
+
+    async def take(self, ask: Ask, branch: Branch) -> Record | None:
+        """Return the record for `ask` when its turn has come, or None when the replay is over without one."""
+        answer: asyncio.Future[Record | None] = asyncio.get_running_loop().create_future()
+        self._waiters[answer] = _Waiter(branch, ask, answer)
+        self._changed.set()
+        try:
+            return await answer
+        finally:
+            self._waiters.pop(answer, None)
+
+    async def run(self, on_diverged: Callable[[Diverged], None]) -> None:
+        """Deliver all records, or find that the code has diverged. `on_diverged` must call `abort`."""
+        while self.unmatched:
+            if not await self._advance():
+                on_diverged(self._divergence())
+        await self._let_code_run()
+        self.abort()
+
+    def abort(self) -> None:
+        """Deliver nothing more."""
+        self.is_over = True
+        self.unmatched.clear()
+        self._changed.set()
+        for answer in self._waiters:
+            if not answer.done():
+                answer.set_result(None)
+
+    async def _advance(self) -> bool:
+        """Deliver or pass over the next record; return False if neither is possible."""
+        record, patient = self.unmatched[0], True
+        while True:
+            await self._let_code_run()
+            if self.is_over:
+                return True
+            self._changed.clear()
+            waiters = [each for each in self._waiters.values() if not each.answer.done()]
+            waiting = {each.branch for each in waiters}
+            takers = [each for each in waiters if each.ask.matches(record)]
+            own = self._branches.responsible_for(record.branch)
+            may_come = patient and own is not None and own not in waiting
+            taker = next((each for each in takers if each.branch is own), None)
+            if taker is not None or (takers and not may_come):
+                (taker or takers[0]).answer.set_result(record)
+                break
+            busy = any(not each.children and each not in waiting for each in self._branches.running.values())
+            if not may_come and not (patient and busy):
+                if record.kind is not RecordKind.READ or record.name.startswith(REPLY_TO):
+                    return False
+                break  # The code has no need for this read, perhaps because it has a cache.
+            await wait_at_most(self._changed, _PATIENCE_S if busy else _PARENT_PATIENCE_S)
+            patient = self._changed.is_set() or not waiters  # If nobody waits, the code is merely slow.
+        self._names[self.unmatched.popleft().name] -= 1
+        return True
+
+    async def _let_code_run(self) -> None:
+        for _ in range(_TURNS if self._branches.root.created else 1):
+            await asyncio.sleep(0)
+
+    def _divergence(self) -> Diverged:
+        record = self.unmatched[0]
+        asks = [each.ask for each in self._waiters.values()]
+        own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
+        ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
+        if ask is END:
+            return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
+        if ask.name == record.name:
+            return diverged(f"the code repeats {record.name!r} of an earlier attempt, but with other values")
+        return diverged(f"the code asks for {ask.name!r}, where an earlier attempt has done {record.name!r}")
+
+
+def diverged(what: str) -> Diverged:
+    """Return the error for code that does not do what it did before."""
+    return Diverged(
+        what,
+        hint="take times, random values and answers of other systems with `await once(function)`; "
+        "or, if the code is safe to run again from the top, declare it with repeatable=True",
+    )

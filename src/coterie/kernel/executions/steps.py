@@ -1,0 +1,417 @@
+"""Steps: how the operations of handles take part in the execution that the running code belongs to.
+
+    async with begin_step("put stock/tea", value) as step:
+        if step.record is not None:          # An earlier attempt has done it.
+            return step.record.version
+        return await step.commit(commit, store.commit)
+
+Outside of executions the same code simply commits. `Call.execution` says which kind of step the code gets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing, contextmanager, suppress
+from types import TracebackType
+from typing import Any, Protocol, Self, TypeVar
+
+import msgspec
+
+from ...errors import Conflict, CoterieError, Diverged, InvalidArgument, Outcome, error_of_code, outcome_of
+from ...ports import Entropy
+from ...ports.codec.encryption import EncryptionKeys
+from ...ports.context import CURRENT, Caller, current, enter, leave
+from ...ports.store import Commit
+from ..commits import joined
+from .execution import Execution, ownership_lost
+from .journal import Journal, StepRecord
+from .outages import is_outage
+from .pages import Send
+from .records import REPLY_TO, Ask, Record, RecordKind, digest_of
+
+__all__ = [
+    "PLAIN",
+    "FinalStep",
+    "Intent",
+    "NoEffects",
+    "RecordedStep",
+    "Step",
+    "begin_step",
+    "called_without_effects",
+    "recorded",
+    "recorded_scan",
+    "recording",
+    "within_scope",
+]
+
+T = TypeVar("T")
+
+_encode = msgspec.msgpack.Encoder().encode
+_read_error = msgspec.msgpack.Decoder(tuple[str, str, str | None, Outcome]).decode
+
+_SCOPE = "journal"
+_SCAN_ITEMS = 500
+
+
+class Step:
+    """One operation of a handle. This class is for code outside of executions, and records nothing."""
+
+    record: Record | None = None
+    """What an earlier attempt has recorded of it, if it is replayed."""
+    is_final: bool = False
+    """Whether it has to commit even if it writes nothing."""
+    keeps_answers: bool = False
+    """Whether its answer is needed."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None: ...
+
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
+        """Make the effect with `send`, and return its revision. After a `Conflict`, it may be tried again.
+
+        `global_id` names the transaction over several databases that the commit decides.
+        """
+        return send(commit)
+
+    async def saw(self, answer: bytes) -> None:
+        """End the step without an effect."""
+
+
+PLAIN = Step()
+
+
+class Scope(Protocol):
+    """What `Call.execution` is."""
+
+    def scope(self) -> Execution | Step | None:
+        """Return what records the next step, or that step itself. None outside of executions."""
+        ...
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Note that the running code has created a task."""
+        ...
+
+
+def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None) -> Step:
+    """Return the step for an operation, to be entered with `async with`. See `Ask` for the parameters."""
+    scope: Scope | None = CURRENT.get().execution
+    found = None if scope is None else scope.scope()
+    if not isinstance(found, Execution):
+        return found or PLAIN
+    if found.repeatable:
+        return _FencedStep(found)
+    return RecordedStep(found, Ask(name, digest_of(arguments) if arguments else b"", keys))
+
+
+def recording() -> Execution | None:
+    """Return the execution that records the steps of the running code, if there is one."""
+    here = CURRENT.get(None)
+    found = None if here is None or here.execution is None else here.execution.scope()
+    return found if isinstance(found, Execution) and not found.repeatable else None
+
+
+class RecordedStep(Step):
+    """A step of an execution. Entering it waits for its turn in a replay, and raises a recorded error.
+
+    An error of Coterie that leaves it is recorded as its answer. But an outage ends the attempt (rule 2),
+    unless it is one of the `answers`.
+    """
+
+    keeps_answers = True
+
+    def __init__(self, execution: Execution, ask: Ask, answers: tuple[type[CoterieError], ...] = ()) -> None:
+        self.execution: Execution = execution
+        self.ask: Ask = ask
+        self._answers = answers
+        self._branch = execution.branches.current()
+        self._open = True
+
+    async def __aenter__(self) -> Self:
+        self.record = await self.execution.recall(self.ask)
+        if self.record is not None and self.record.failed:
+            code, message, hint, outcome = _read_error(self.answer)
+            raise error_of_code(code)(message, hint=hint, outcome=outcome)
+        self._open, self._branch.in_step = self.record is None, True
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        self._branch.in_step = False
+        if not isinstance(exc, CoterieError):
+            return
+        is_answer = self._open and isinstance(exc, self._answers)
+        if isinstance(exc, Diverged) or (is_outage(exc) and not is_answer):
+            self.execution.stop(exc)
+        elif self._open and not self.execution.is_stopped:
+            record = self.new_record(RecordKind.READ, _encode((exc.code, exc.message, exc.hint, exc.outcome)))
+            record.failed = True
+            await self.execution.saw(record)
+
+    @property
+    def answer(self) -> bytes:
+        """The answer in `record`."""
+        assert self.record is not None  # noqa: S101 - the caller has looked
+        answer, keys = self.record.answer, self.ask.keys
+        return keys.decrypt(answer, _SCOPE, "") if keys is not None and answer else answer
+
+    def reopen(self) -> None:
+        """Do the operation after all: its record was of a read that the code no longer relies on."""
+        self.record, self._open = None, True
+
+    def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
+        """Return a record of this step, or of a further part of it that is known as `ask`."""
+        name, digest, keys = msgspec.structs.astuple(ask or self.ask)
+        if keys is not None:
+            digest = digest and keys.mark(digest)
+            answer = answer and keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret)
+        return Record(kind, name, digest, answer, self._branch.name)
+
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
+        record = self.new_record(RecordKind.EFFECT, answer)
+        record.global_id = global_id
+        return self.commit_as((record,), commit, send)
+
+    async def commit_as(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
+        """Do as `commit`, for a step that has several records."""
+        version = await self.execution.commit(records, commit, send)
+        self._open = False
+        return version
+
+    async def saw(self, answer: bytes, kind: RecordKind = RecordKind.READ) -> None:
+        self._open = False
+        await self.execution.saw(self.new_record(kind, answer))
+
+    async def replied(self, answer: bytes) -> None:
+        """End the step with the final reply of somebody else."""
+        await self.saw(answer)
+
+
+class _FencedStep(Step):
+    """A step of repeatable code: only the owner may commit it."""
+
+    def __init__(self, execution: Execution) -> None:
+        self._execution = execution
+
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:
+        conditions = self._execution.pages.conditions()
+        self._execution.has_written = True
+        try:
+            return await send(joined(commit, conditions))
+        except Conflict as error:
+            await self._execution.explain(error, conditions)
+            raise
+
+
+class FinalStep(Step):
+    """The only step of an execution that is one transaction. Its commit writes `record` under `key`."""
+
+    is_final = keeps_answers = True
+
+    def __init__(self, journal: Journal, key: str, record: StepRecord) -> None:
+        self._journal = journal
+        self._key = key
+        self._record = record
+
+    def scope(self) -> Step:
+        """Return itself."""
+        return self
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Do nothing."""
+
+    async def add_to(self, commit: Commit, answer: bytes = b"", global_id: str = "") -> Commit:
+        """Return `commit` with the record, and without its conditions."""
+        record = StepRecord(self._record.name, answer, self._record.detail, global_id)
+        return msgspec.structs.replace(
+            commit, puts=(*commit.puts, await self._journal.put(self._key, record))
+        )
+
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:
+        conditions = self._journal.conditions(self._key)
+        commit = joined(await self.add_to(commit, answer, global_id), conditions)
+        try:
+            return await send(commit)
+        except Conflict as error:
+            if (lost := await ownership_lost(self._journal.store, conditions)) is not None:
+                raise lost from error
+            raise
+
+
+class NoEffects(Step):
+    """The scope of code that may only read, such as a transaction's function (rule 9).
+
+    `why` explains that.
+    """
+
+    def __init__(self, why: str, hint: str, after: Scope | None = None) -> None:
+        self.is_over: bool = False
+        """Whether the code has returned. The tasks that outlive it belong to `after`."""
+        self._why = why
+        self._hint = hint
+        self._after = after
+
+    def scope(self) -> Execution | Step | None:
+        """Return itself, while it applies."""
+        if not self.is_over:
+            return self
+        return None if self._after is None else self._after.scope()
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Do nothing."""
+
+    def refusal(self) -> InvalidArgument:
+        """Return the error for an effect."""
+        return InvalidArgument(self._why, hint=self._hint)
+
+    def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
+        raise self.refusal()
+
+
+def called_without_effects(target: str) -> NoEffects:
+    """Return the scope of a method whose caller may have no effects."""
+    return NoEffects(
+        f"{target} was called from a transaction or a @reentrant method, so it may only read",
+        "call it after the transaction, or from the handler of an event that the transaction publishes",
+    )
+
+
+@contextmanager
+def within_scope(scope: Scope | None) -> Generator[None, None, None]:
+    """Let the code within the `with` take its steps from `scope`."""
+    inner, token = enter()
+    inner.execution = scope
+    try:
+        yield
+    finally:
+        leave(inner, token)
+
+
+# The usual kinds of step.
+
+
+async def recorded(
+    name: str,
+    read: Callable[[], Awaitable[T]],
+    tp: Any,
+    *arguments: object,
+    keys: EncryptionKeys | None = None,
+    version_of: Callable[[T], int] | None = None,
+) -> T:
+    """Return what `read` returns, which is a `tp`; in a replay, what it has returned before.
+
+    With `version_of`, a replay may add the read if the data has not changed since the first effect. A process
+    that had the data in a cache never asked for it.
+    """
+    if (execution := recording()) is None:
+        return await read()
+    ask = Ask(name, digest_of(arguments) if arguments else b"", keys)
+    if version_of is not None and execution.may_add(ask):
+        with suppress(CoterieError):  # Then it is like any other read.
+            found = await read()
+            if 0 < version_of(found) < execution.pages.records[0].version:
+                return found
+    async with RecordedStep(execution, ask) as step:
+        if step.record is not None:
+            answer: T = msgspec.msgpack.decode(step.answer, type=tp)
+            return answer
+        found = await read()
+        await step.saw(_encode(found))
+        return found
+
+
+async def recorded_scan(
+    name: str,
+    scan: Callable[[], AsyncGenerator[tuple[str, T], None]],
+    tp: Any,
+    *arguments: object,
+    limit: int | None = None,
+    keys: EncryptionKeys | None = None,
+) -> AsyncGenerator[tuple[str, T], None]:
+    """Yield up to `limit` keys and values of `scan()`, and record them in parts. Each value is a `tp`.
+
+    After the parts that were replayed, the scan begins again and leaves out the keys that the code has had.
+    """
+    replayed: set[str] = set()
+    left, is_live = math.inf if limit is None else limit, False
+    async with aclosing(scan()) as items:
+
+        async def read() -> list[tuple[str, T]]:
+            nonlocal is_live
+            is_live, part = True, list[tuple[str, T]]()
+            while len(part) < size and (item := await anext(items, None)) is not None:
+                if item[0] not in replayed:
+                    part.append(item)
+            return part
+
+        while (size := min(left, 1 if recording() is None else _SCAN_ITEMS)) > 0:
+            part = await recorded(name, read, list[tuple[str, tp]], *arguments, limit, keys=keys)
+            if not is_live:
+                replayed.update(key for key, _ in part)
+            for item in part:
+                yield item
+            left = left - size if len(part) == size else 0
+
+
+class Intent(RecordedStep):
+    """An effect that commits elsewhere, such as a call (rule 4).
+
+    Entering it stores the intent, unless an earlier attempt has. Then `record` is that of its reply, if any.
+    If `is_effect`, it counts as one in any case. Otherwise the pages of its callee say whether it was one.
+    """
+
+    def __init__(self, execution: Execution, ask: Ask, *, is_effect: bool) -> None:
+        super().__init__(execution, ask)
+        self.resent: bool = False
+        """Whether an earlier attempt may have sent it."""
+        self._intent = self.new_record(RecordKind.EFFECT if is_effect else RecordKind.INTENT)
+
+    @property
+    def key(self) -> str:
+        """New for each intent, and the same in all attempts."""
+        return self._intent.answer.decode()
+
+    @property
+    def caller(self) -> Caller:
+        """What the callee needs to keep its pages."""
+        return self.execution.pages.caller(self._intent, resent=self.resent)
+
+    async def __aenter__(self) -> Self:
+        async with RecordedStep(self.execution, self.ask) as step:
+            self.execution.has_called = True
+            if step.record is not None:
+                self._intent, self.resent = step.record, True
+            else:
+                self._intent.answer = self.new_key().encode()
+                await step.commit_as((self._intent,), Commit(), self.execution.pages.journal.store.commit)
+        self.ask = Ask(REPLY_TO + self.key, b"", self.ask.keys)
+        return await super().__aenter__()
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        is_unanswered = self._open and exc is not None
+        if is_unanswered and not isinstance(exc, Exception):
+            self.execution.abandon(Ask(self._intent.name))
+        await super().__aexit__(exc_type, exc, tb)
+        if is_unanswered and isinstance(exc, CoterieError) and is_outage(exc) and self.had_no_effect(exc):
+            await self.execution.withdraw(self._intent, self.new_record(RecordKind.READ))
+
+    def new_key(self) -> str:
+        """Return the key for a new intent."""
+        return current().bindings[Entropy].identifier()
+
+    def had_no_effect(self, error: BaseException) -> bool:
+        """Return whether `error` says that no attempt has made this effect."""
+        return outcome_of(error) is Outcome.NOT_APPLIED and not self.resent
+
+    async def replied(self, answer: bytes) -> None:
+        await self.saw(
+            answer, RecordKind.EFFECT if self._intent.kind is RecordKind.EFFECT else RecordKind.REPLY
+        )

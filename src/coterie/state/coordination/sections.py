@@ -1,0 +1,52 @@
+"""Locks within executions (rule 8): code that runs again takes its locks anew.
+
+If it was interrupted while it held one, it may only go on if nobody has held that lock since. The tail of the
+queue tells: everybody who asks for the lock overwrites it, and an interrupted holder leaves its own there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from ...errors import DeadlineExceeded
+from ...kernel.executions import Ask, Execution, RecordedStep
+from ...ports.store import Commit
+from .lease import Lease
+
+__all__ = ["begin_section", "end_section"]
+
+
+async def begin_section(
+    execution: Execution, lock: str, mark: bytes, acquire: Callable[[bytes | None], Awaitable[Lease]]
+) -> Lease:
+    """Take a lock as a step.
+
+    `acquire` writes what it is given to the tail; given None, it keeps the tail's value.
+    `mark` is new, or empty for a lock that several may hold, which protects no writes.
+    """
+    # That a lock is not free is an answer, which code may act upon.
+    async with RecordedStep(execution, Ask(f"take {lock}"), (DeadlineExceeded,)) as step:
+        if step.record is None:
+            lease = await acquire(mark)
+        else:
+            mark, lease = step.answer, await acquire(None if step.answer else b"")
+        lease.section = execution, execution.enter(lock, intact=lease.mark == mark)
+        if step.record is None:
+            await step.saw(mark)
+    return lease
+
+
+async def end_section(lease: Lease, *, well: bool) -> None:
+    """Call this before a lease is given back. If its section had an effect and ended `well`, so has this."""
+    if lease.section is None:
+        return
+    (execution, section), lease.section = lease.section, None
+    execution.leave(section)
+    if well and not execution.is_over:
+        async with RecordedStep(execution, Ask(f"release {section.lock}")) as step:
+            if step.record is None and execution.effects > section.effects:
+                await step.commit(Commit(), execution.pages.journal.store.commit)
+            elif step.record is None:
+                await step.saw(b"")
+    if section.is_intact and (well or not execution.effects):
+        lease.mark = b""
