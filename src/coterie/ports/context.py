@@ -7,8 +7,9 @@ simulation.
 
 from __future__ import annotations
 
+import asyncio
 from contextvars import ContextVar, Token
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -22,6 +23,7 @@ __all__ = [
     "Caller",
     "Metadata",
     "Principal",
+    "Scope",
     "bound",
     "current",
     "enter",
@@ -105,6 +107,18 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     """The execution that makes the call. It is not passed on."""
 
 
+class Scope(Protocol):
+    """What decides how the operations of some code are recorded. See `coterie.kernel.executions`."""
+
+    def scope(self) -> object:
+        """Return the execution that records the next step, or that step itself. None if nothing does."""
+        ...
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Note that the code has created a task."""
+        ...
+
+
 class Call(msgspec.Struct, eq=False):
     """The call that the running code serves, or the root call of a node or of a connection.
 
@@ -120,8 +134,8 @@ class Call(msgspec.Struct, eq=False):
     acted: bool = False
     """Whether the running code has changed something through a handle, or may have: then an error that it
     lets through does not say that the whole call had no effect."""
-    execution: Any = None
-    """The `Scope` that gives the running code its steps, if its effects are to happen once, or not at all."""
+    execution: Scope | None = None
+    """That of the running code, if its effects are to happen once, or not at all."""
     span: Any = None
     """The `Span` that the running code belongs to; None if it is not traced."""
     session: Any = None

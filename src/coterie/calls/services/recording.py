@@ -9,7 +9,16 @@ import msgspec
 from msgspec.structs import replace
 
 from ...errors import CoterieError, Diverged, Outcome, Parked
-from ...kernel.executions import Ask, Execution, Intent, NoEffects, RecordedStep, digest_of, is_outage
+from ...kernel.executions import (
+    Ask,
+    Execution,
+    Intent,
+    NoEffects,
+    RecordedStep,
+    current_scope,
+    digest_of,
+    is_outage,
+)
 from ...ports.context import Call, Caller, Metadata
 from ...ports.wire import Failure
 from .binding import ServiceBinding
@@ -37,7 +46,7 @@ async def call_in_scope(
     send: Callable[[Call], Awaitable[Any]],
 ) -> Any:
     """Make a call with `send`, as the scope of the running code requires."""
-    scope = here.execution.scope()
+    scope = current_scope()
     if isinstance(scope, NoEffects):  # Only the callee knows whether it would act.
         if binding.is_foreign and not method.is_by_nature:
             raise scope.refusal()

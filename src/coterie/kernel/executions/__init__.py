@@ -24,19 +24,22 @@ from .once import once
 from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries
 from .records import Ask, RecordKind, digest_of
+from .replay import diverged
 from .steps import (
     PLAIN,
     FinalStep,
     Intent,
     NoEffects,
     RecordedStep,
-    Scope,
     Step,
     begin_step,
     called_without_effects,
+    current_scope,
     recorded,
     recorded_scan,
     recording,
+    sealed,
+    unsealed,
     within_scope,
 )
 from .supervisor import SUSPECT, Again, Done, Failed, RetryPolicy, Supervisor
@@ -62,7 +65,6 @@ __all__ = [
     "RecordKind",
     "RecordedStep",
     "RetryPolicy",
-    "Scope",
     "Section",
     "SelfRecording",
     "Step",
@@ -71,7 +73,9 @@ __all__ = [
     "Tries",
     "begin_step",
     "called_without_effects",
+    "current_scope",
     "digest_of",
+    "diverged",
     "follow_branches",
     "is_cancelled",
     "is_outage",
@@ -83,5 +87,7 @@ __all__ = [
     "recorded",
     "recorded_scan",
     "recording",
+    "sealed",
+    "unsealed",
     "within_scope",
 ]

@@ -33,6 +33,8 @@ _log = logging.getLogger("coterie.executions")
 
 _MAX_SEEN_BYTES = 16 * 1024 * 1024
 """How much the code may see between two effects."""
+_MAX_BYTES = 256 * 1024 * 1024
+"""How much it may record in all."""
 _RECORD_BYTES = 100
 """About how much memory a record takes beside its name and its answer."""
 
@@ -90,7 +92,7 @@ class Execution:
         self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.
         self._stopped: BaseException | None = None
         self._warned = False
-        self._seen_bytes = 0
+        self._seen_bytes = self._bytes = 0
         self._broken: list[Section] = []
 
     @classmethod
@@ -176,11 +178,8 @@ class Execution:
         """Stop, and return why the attempt has failed: `error`, unless that only followed from another."""
         stopped = self._stopped
         self.stop(error)
-        if isinstance(stopped, CoterieError) and not (
-            isinstance(error, asyncio.CancelledError) and is_cancelled()
-        ):
-            return stopped
-        return error
+        is_asked_to_end = isinstance(error, asyncio.CancelledError) and is_cancelled()
+        return stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
 
     async def trim(self) -> None:
         """After a failure, make the calls that have changed nothing count as reads (rule 3)."""
@@ -233,7 +232,7 @@ class Execution:
         async with self._turn:
             self._check()
             self._note(record)
-            self._seen_bytes += len(record.name) + len(record.answer) + _RECORD_BYTES
+            self._seen_bytes += _size_of(record)
             if self._seen_bytes <= _MAX_SEEN_BYTES:
                 self.pages.records.append(record)
 
@@ -241,12 +240,7 @@ class Execution:
         """Make an effect, and store `records` with it. Raises `Conflict` only for the checks of `commit`."""
         async with self._turn:
             self._check()
-            if self._seen_bytes > _MAX_SEEN_BYTES:
-                raise Diverged(
-                    f"the code has read more than {_MAX_SEEN_BYTES >> 20} MiB since its last effect, "
-                    f"which is too much to record before {records[-1].name!r}",
-                    hint="if it is safe to run again from the top, declare it with repeatable=True",
-                )
+            self._check_size(records[-1].name)
             if self._before_effect is not None:
                 await self._before_effect()
             self.has_written = True
@@ -293,6 +287,7 @@ class Execution:
         self._broken = [each for each in self._broken if each is not section]
 
     def _note(self, record: Record) -> None:
+        self._bytes += _size_of(record)
         self.effects += record.kind in {RecordKind.EFFECT, RecordKind.INTENT}
 
     def _check(self) -> None:
@@ -305,11 +300,17 @@ class Execution:
                 "For a fallback, declare one on the client, or catch the error inside of once(function)",
                 why,
             )
-        raise (
-            why
-            if isinstance(why, Exception)
-            else Unavailable("the attempt that this task belongs to is over")
-        )
+        if isinstance(why, Exception):
+            raise why
+        raise Unavailable("the attempt that this task belongs to is over")
+
+    def _check_size(self, effect: str) -> None:
+        if self._seen_bytes > _MAX_SEEN_BYTES or self._bytes > _MAX_BYTES:
+            raise Diverged(
+                f"the code has read too much for {effect!r} to be recorded: the limit is "
+                f"{_MAX_SEEN_BYTES >> 20} MiB between two effects, and {_MAX_BYTES >> 20} MiB in all",
+                hint="if it is safe to run again from the top, declare it with repeatable=True",
+            )
 
     def _check_sections(self, ask: Ask) -> None:
         branch = f"{self.branches.current().name}."
@@ -335,6 +336,10 @@ async def ownership_lost(store: Store, conditions: Commit) -> Unavailable | None
             outcome=Outcome.NOT_APPLIED,
         )
     return None
+
+
+def _size_of(record: Record) -> int:
+    return len(record.name) + len(record.answer) + _RECORD_BYTES
 
 
 def _abandoned(name: str) -> RuntimeError:

@@ -15,14 +15,14 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, contextmanager, suppress
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import msgspec
 
 from ...errors import Conflict, CoterieError, Diverged, InvalidArgument, Outcome, error_of_code, outcome_of
 from ...ports import Entropy
 from ...ports.codec.encryption import EncryptionKeys
-from ...ports.context import CURRENT, Caller, current, enter, leave
+from ...ports.context import CURRENT, Caller, Scope, current, enter, leave
 from ...ports.store import Commit
 from ..commits import joined
 from .execution import Execution, ownership_lost
@@ -40,9 +40,12 @@ __all__ = [
     "Step",
     "begin_step",
     "called_without_effects",
+    "current_scope",
     "recorded",
     "recorded_scan",
     "recording",
+    "sealed",
+    "unsealed",
     "within_scope",
 ]
 
@@ -86,24 +89,17 @@ class Step:
 PLAIN = Step()
 
 
-class Scope(Protocol):
-    """What `Call.execution` is."""
-
-    def scope(self) -> Execution | Step | None:
-        """Return what records the next step, or that step itself. None outside of executions."""
-        ...
-
-    def forked(self, task: asyncio.Future[Any]) -> None:
-        """Note that the running code has created a task."""
-        ...
+def current_scope() -> object:
+    """Return what `Scope.scope` says for the running code."""
+    here = CURRENT.get(None)
+    return None if here is None or here.execution is None else here.execution.scope()
 
 
 def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None) -> Step:
     """Return the step for an operation, to be entered with `async with`. See `Ask` for the parameters."""
-    scope: Scope | None = CURRENT.get().execution
-    found = None if scope is None else scope.scope()
+    found = current_scope()
     if not isinstance(found, Execution):
-        return found or PLAIN
+        return found if isinstance(found, Step) else PLAIN
     if found.repeatable:
         return _FencedStep(found)
     return RecordedStep(found, Ask(name, digest_of(arguments) if arguments else b"", keys))
@@ -111,8 +107,7 @@ def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None
 
 def recording() -> Execution | None:
     """Return the execution that records the steps of the running code, if there is one."""
-    here = CURRENT.get(None)
-    found = None if here is None or here.execution is None else here.execution.scope()
+    found = current_scope()
     return found if isinstance(found, Execution) and not found.repeatable else None
 
 
@@ -158,8 +153,7 @@ class RecordedStep(Step):
     def answer(self) -> bytes:
         """The answer in `record`."""
         assert self.record is not None  # noqa: S101 - the caller has looked
-        answer, keys = self.record.answer, self.ask.keys
-        return keys.decrypt(answer, _SCOPE, "") if keys is not None and answer else answer
+        return unsealed(self.record.answer, self.ask.keys)
 
     def reopen(self) -> None:
         """Do the operation after all: its record was of a read that the code no longer relies on."""
@@ -168,10 +162,8 @@ class RecordedStep(Step):
     def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
         """Return a record of this step, or of a further part of it that is known as `ask`."""
         name, digest, keys = msgspec.structs.astuple(ask or self.ask)
-        if keys is not None:
-            digest = digest and keys.mark(digest)
-            answer = answer and keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret)
-        return Record(kind, name, digest, answer, self._branch.name)
+        marked = keys.mark(digest) if keys is not None and digest else digest
+        return Record(kind, name, marked, sealed(answer, keys), self._branch.name)
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> Awaitable[int]:
         record = self.new_record(RecordKind.EFFECT, answer)
@@ -191,6 +183,18 @@ class RecordedStep(Step):
     async def replied(self, answer: bytes) -> None:
         """End the step with the final reply of somebody else."""
         await self.saw(answer)
+
+
+def sealed(answer: bytes, keys: EncryptionKeys | None) -> bytes:
+    """Return an answer as a journal keeps it: what comes from encrypted data stays encrypted."""
+    if keys is None or not answer:
+        return answer
+    return keys.encrypt(answer, _SCOPE, "", current().bindings[Entropy].secret)
+
+
+def unsealed(kept: bytes, keys: EncryptionKeys | None) -> bytes:
+    """Undo `sealed`."""
+    return kept if keys is None or not kept else keys.decrypt(kept, _SCOPE, "")
 
 
 class _FencedStep(Step):
@@ -257,7 +261,7 @@ class NoEffects(Step):
         self._hint = hint
         self._after = after
 
-    def scope(self) -> Execution | Step | None:
+    def scope(self) -> object:
         """Return itself, while it applies."""
         if not self.is_over:
             return self
@@ -389,7 +393,7 @@ class Intent(RecordedStep):
                 self._intent, self.resent = step.record, True
             else:
                 self._intent.answer = self.new_key().encode()
-                await step.commit_as((self._intent,), Commit(), self.execution.pages.journal.store.commit)
+                await step.commit_as((self._intent,), Commit(), self._store)
         self.ask = Ask(REPLY_TO + self.key, b"", self.ask.keys)
         return await super().__aenter__()
 
@@ -402,6 +406,11 @@ class Intent(RecordedStep):
         await super().__aexit__(exc_type, exc, tb)
         if is_unanswered and isinstance(exc, CoterieError) and is_outage(exc) and self.had_no_effect(exc):
             await self.execution.withdraw(self._intent, self.new_record(RecordKind.READ))
+
+    def _store(self, commit: Commit) -> Awaitable[int]:
+        # If a power cut takes the intent, it also takes all that the callee has committed after it.
+        relaxed = self._intent.kind is RecordKind.INTENT
+        return self.execution.pages.journal.store.commit(msgspec.structs.replace(commit, relaxed=relaxed))
 
     def new_key(self) -> str:
         """Return the key for a new intent."""

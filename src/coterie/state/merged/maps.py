@@ -15,7 +15,7 @@ from ...errors import (
     Unavailable,
     outcome_of,
 )
-from ...kernel.executions import NoEffects, digest_of, recorded, recorded_scan, recording
+from ...kernel.executions import NoEffects, current_scope, digest_of, recorded, recorded_scan, recording
 from ...kernel.tenancy import Budgets, tenant_of, tenant_prefix
 from ...ports.background import backoff_s
 from ...ports.context import bound, current
@@ -113,7 +113,7 @@ class MergedMap(MapSpec[M]):
     ) -> Entries:
         """Change a value by `edit`, or delete it."""
         call, changed = current(), False
-        if call.execution is not None and isinstance(call.execution.scope(), NoEffects):
+        if isinstance(current_scope(), NoEffects):
             raise self.no_transactions()
         as_step = call.bindings.get(Once) if once and recording() else None
 

@@ -13,9 +13,9 @@ import math
 from contextlib import suppress
 from typing import Any
 
-from ...errors import Unavailable
+from ...errors import CoterieError, Unavailable
 from ...kernel import Runtime
-from ...kernel.executions import Ask, Execution, Intent, recording
+from ...kernel.executions import Ask, Execution, Intent, RecordKind, diverged, recording
 from ...ports.context import current
 from ...ports.store import Commit
 from ..crdt import Delta, Dot, Entries
@@ -61,27 +61,39 @@ class Once:
         assert execution is not None  # noqa: S101 - the map has looked
         ask = Ask(f"update {mapping.name if mapping.encrypt else key}", digest, mapping.encrypt)
         async with _Receipt(execution, ask, new_receipt(access.now(), self._ports.entropy)) as intent:
-            if intent.record is not None:
+            if intent.record is not None and intent.record.kind is RecordKind.EFFECT:
                 return Entries.decode(intent.answer)
-            receipt = bytes.fromhex(intent.key)
-            if intent.resent and (nodes := await self._find(mapping, key, receipt)):
+            if intent.record is not None:  # The program's function has raised, and now does so again.
+                mutate(Entries.decode(intent.answer), (1, 1))
+                raise diverged(
+                    f"the function of {ask.name!r} has failed in an earlier attempt, and does not now"
+                )
+            if intent.resent and (nodes := await self._find(mapping, key, bytes.fromhex(intent.key))):
                 await access.confirm(nodes, mapping.log_name(key), key, quorum)
                 entries, _ = await access.read(mapping, key, 1)
             else:
-                entries = await self._write(access, mapping, key, mutate, quorum, receipt=receipt)
+                entries = await self._write(access, mapping, key, mutate, quorum, intent=intent)
             await intent.commit(Commit(), self._ports.store.commit, entries.encode())
             return entries
 
     async def _write(
-        self, access: Access, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int, *, receipt: bytes
+        self, access: Access, mapping: MapSpec[Any], key: str, mutate: Mutator, quorum: int, *, intent: Intent
     ) -> Entries:
+        receipt, given = bytes.fromhex(intent.key), Entries()
+
         def stamped(entries: Entries, dot: Dot) -> tuple[Delta | None, Entries]:
+            nonlocal given
+            given = entries
             delta, entries = mutate(entries, dot)
             return delta and with_receipt(delta, receipt), entries
 
         self._writing.add(receipt)
         try:
             entries, _ = await access.write(mapping, key, stamped, quorum)
+        except Exception as error:
+            if not isinstance(error, CoterieError):
+                await intent.saw(given.encode())
+            raise
         finally:
             self._writing.discard(receipt)
         return entries

@@ -6,7 +6,7 @@ It knows keys and bytes as the Store has them. What they mean is up to `MapBindi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -20,6 +20,7 @@ from .batches import read_many
 from .deadlines import without_deadline
 from .fencing import Fencing, all_of, commit_fenced, unapplied
 from .two_phase import Decision
+from .values import MapValues
 
 __all__ = ["Chore", "Draft", "Rehearsal", "rehearse"]
 
@@ -54,6 +55,8 @@ class Draft:
         """What the program has asked it to write, without ids and times. A replay knows it by this."""
         self.keys: EncryptionKeys | None = None
         """Those of a map that it writes, if any is encrypted."""
+        self.encrypted: MapValues[Any] | None = None
+        """An encrypted map that it has used, whose keys then protect its result."""
         self.ended = False
         """Whether the function of its transaction has ended."""
         self._ids: list[str] = []

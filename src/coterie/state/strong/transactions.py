@@ -37,21 +37,23 @@ from ...kernel.executions import (
     NoEffects,
     RecordedStep,
     RecordKind,
-    Scope,
     Step,
     begin_step,
     is_outage,
     recording,
+    sealed,
+    unsealed,
     within_scope,
 )
 from ...ports.codec import UNENCODABLE, Codec, result_codec
 from ...ports.codec.encryption import EncryptionKeys
-from ...ports.context import current
+from ...ports.context import Scope, current
 from ...ports.entropy import Entropy
 from ...ports.external import GivenHeaders
 from ...ports.participant import Branch, SqlConnection
 from ...ports.store import Entry, Page, Put, Range, Store, version_of
 from .binding import MapBinding, binding_of
+from .catalog import Catalog
 from .counters import StrongCounter
 from .draft import Chore, Draft, rehearse
 from .fencing import Fencing, unapplied
@@ -70,6 +72,9 @@ E_contra = TypeVar("E_contra", contravariant=True)
 H = TypeVar("H")
 H_co = TypeVar("H_co", covariant=True)
 
+
+_encode = msgspec.msgpack.Encoder().encode
+_read_result = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
 
 _MAX_SCANNED = 10_000
 _CONSTANT = (Database, MapValues, ModuleType, SelfRecording, StrongCounter, type)
@@ -283,6 +288,8 @@ class Transaction:
     def _binding(self, mapping: MapValues[V]) -> MapBinding[V]:
         binding = binding_of(mapping)
         self.draft.check_open()
+        if mapping.encrypt is not None and isinstance(mapping, StrongMap):
+            self.draft.encrypted = mapping
         if binding.store is not self.draft.store:
             raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
         return binding
@@ -422,7 +429,9 @@ class Transactional(SelfRecording, Generic[P, R]):
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             if step.record.global_id:
                 await current().bindings[GlobalTransactions].conclude(step.record.global_id)
-            return (self._results().decode(step.record.answer),)
+            name, kept = _read_result(step.record.answer)
+            keys = current().bindings[Catalog].runtime.app.declared(StrongMap)[name].encrypt if name else None
+            return (self._results().decode(unsealed(kept, keys)),)
         branches = _Branches(bound.coordinator)
         try:
             return await rehearse(
@@ -487,6 +496,9 @@ class Transactional(SelfRecording, Generic[P, R]):
         by_writes = isinstance(step, RecordedStep) and (_captures(self.function) or not step.ask.digest)
         by_writes = by_writes and not branches.are_used
         recorded = self._encode(result) if step.keeps_answers and not by_writes else None
+        if recorded is not None and isinstance(step, RecordedStep):
+            source = draft.encrypted
+            recorded = _encode((source.name, sealed(recorded, source.encrypt)) if source else ("", recorded))
         try:
             await branches.commit(self.name, draft, step, recorded)
         except Conflict as error:

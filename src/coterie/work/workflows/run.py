@@ -6,7 +6,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -346,9 +346,9 @@ class Run(OwnedRun, Player):
         function, name = (
             (call.undo, f"undo {call.name}") if undoes and call.undo else (call.function, call.name)
         )
-        key, number, own = execution.pages.prefix[:-1], execution.pages.tries.failures + 1, None
-        if isinstance(function, SelfRecording):
-            own = StepRecord(name, b"", self._detail(call, number, began))
+        key, number = execution.pages.prefix[:-1], execution.pages.tries.failures + 1
+        is_transaction = isinstance(cast("object", function), SelfRecording)
+        own = StepRecord(name, b"", self._detail(call, number, began)) if is_transaction else None
         running = RunningStep(key, self.report)
         span, metadata = stepping(self._span, self.head, name, number)
         CURRENT.set(
