@@ -75,12 +75,13 @@ class Declarations:
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
 
-    def declare(self, what: str, declared: D) -> D:
+    def declare(self, what: str, declared: D, kind: type | None = None) -> D:
         """Add `declared` to the program and return it; `what` says in messages what it is, such as "map".
 
-        Raises `InvalidConfiguration` if the program has one of the same kind and name already.
+        Raises `InvalidConfiguration` if the program has one of the same kind and name already. The `kind` is
+        by default its class.
         """
-        same_kind = self._declared.setdefault(type(declared), {})
+        same_kind = self._declared.setdefault(kind or type(declared), {})
         if declared.name in same_kind:
             raise InvalidConfiguration(
                 f"the app {self.name!r} declares the {what} {declared.name!r} twice",

@@ -13,6 +13,7 @@ from .runs import Runs
 from .signals import Signal
 from .status import RunStatus
 from .steps import gather, now, patched, sleep, step, step_key, wait_for
+from .updates import Request, Update
 from .workflow import Handle, Starter, Workflow
 
 __all__ = [
@@ -20,12 +21,14 @@ __all__ = [
     "Head",
     "Query",
     "Queue",
+    "Request",
     "RunStatus",
     "Runner",
     "Runs",
     "Signal",
     "Starter",
     "Status",
+    "Update",
     "Workflow",
     "WorkflowBlock",
     "gather",

@@ -14,10 +14,12 @@ from .queries import Query
 from .queues import Queue
 from .signals import Signal
 from .steps import Coro
+from .updates import Update
 from .workflow import Workflow
 
 __all__ = ["WorkflowDeclarations"]
 
+A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -100,6 +102,15 @@ class WorkflowDeclarations(Declarations):
         sender gets, or returns False.
         """
         return self.declare("signal", Signal(name, tp, validate))
+
+    def update(
+        self, name: str, tp: type[A], *, answer: type[R], validate: Callable[[A], object] | None = None
+    ) -> Update[A, R]:
+        """Declare an update: a signal of type `tp` whose sender waits until the run gives an `answer`.
+
+        `validate` is as for `signal`.
+        """
+        return self.declare("signal", Update(name, tp, answer, validate), Signal)
 
     def query(self, name: str, tp: type[R]) -> Query[R]:
         """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""

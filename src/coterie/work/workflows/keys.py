@@ -12,7 +12,7 @@ Each run has a head. An index entry says where the run is:
 Further entries come and go with the head:
 
     by/<name>/<value>/<run>     it has this attribute
-    place/<queue>/<key>/<run>   it has a place in a queue
+    place/<queue>/<key>/<run>   it has a place in a queue; `/<lender>` follows if it has borrowed that
     due/<time>/timeout/<run>    it times out then
 """
 

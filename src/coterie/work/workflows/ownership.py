@@ -38,6 +38,8 @@ T = TypeVar("T")
 
 _MANY_RECORDS = 10_000
 """A node that takes over a run needs about a second to read this many records."""
+_REPORT = "-report/"
+"""After the key of a step. With the slash, the journal deletes these entries but does not replay them."""
 
 
 class OwnedRun:
@@ -119,19 +121,25 @@ class OwnedRun:
                 _MANY_RECORDS,
             )
 
-    async def store_answers(self) -> None:
-        """Store the run's answers to queries, if they have changed."""
+    async def store_answers(self, *extra: Put) -> None:
+        """Store the run's answers to queries, if they have changed or there is more to write."""
         async with self._storing_answers:
             answers = dict(self.answers)
-            if answers != self._stored_answers:
-                if await self.commit(Commit((self._put_answers(),), (), self.checks)) is None:
+            if extra or answers != self._stored_answers:
+                if await self.commit(Commit((self._put_answers(), *extra), (), self.checks)) is None:
                     raise Lost
                 self._stored_answers = answers
 
-    async def report(self, query: str, answer: bytes) -> None:
-        """Set the answer to a query, and store it now."""
+    async def report(self, key: str, query: str, answer: bytes) -> None:
+        """Store the answer to a query, and note that the step with this key has given it."""
+        put = await self.put(f"{key}{_REPORT}{query}", StepRecord(query, answer))
         self.answers[query] = answer
-        await self.store_answers()
+        await self.store_answers(put)
+
+    async def reported(self, key: str, query: str) -> bytes | None:
+        """Return the last answer that the step with this key has given to a query."""
+        entry = await self.answer(partial(self.runs.store.get, f"{key}{_REPORT}{query}"))
+        return None if entry is None else (await self.journal.open(entry.value)).result
 
     async def load_answers(self) -> None:
         """Read the stored answers: a replay cannot rebuild those of steps and of earlier turns."""

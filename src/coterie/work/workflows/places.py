@@ -7,6 +7,9 @@ record of the queue. So nodes take runs one after the other, and each counts all
 The highest priority goes first. Within one priority the keys take turns, and each begins with its earliest
 run. The index is sorted by key, so one step leads past all runs of a key that is at its limit, however many
 there are.
+
+A run that waits for another in the same queue lends it its place, or the waiting runs could fill the queue.
+The borrower has an entry too, which counts only once the lender has none.
 """
 
 from __future__ import annotations
@@ -15,16 +18,19 @@ import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
+from typing import NamedTuple
 
 import msgspec
 
 from ...calls.resilience.rate import grant
 from ...kernel import read_all
+from ...kernel.commits import joined
+from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.store import Check, Commit, Put, Store, version_of
 from .keys import Keys
 from .queues import Queue
-from .records import encode
+from .records import Head, encode
 
 __all__ = ["Places"]
 
@@ -36,6 +42,14 @@ class _Served(msgspec.Struct, frozen=True, array_like=True):
     """When the rate has room for another run, in seconds since 1970; see `grant`."""
     last: Mapping[str, str] = {}
     """The key that was served last, by rank."""
+
+
+class _Place(NamedTuple):
+    """A place that a run has."""
+
+    key: str
+    lender: str
+    """The run that it is borrowed from, if any."""
 
 
 _read_served = record_decoder(_Served, "a queue of workflows")
@@ -50,6 +64,7 @@ class Places:
         self.passed_over: set[str] = set()
         """The index entries of runs that this node cannot take."""
         self._store = store
+        self._keys = keys
         self._queue = queue
         self._waiting = keys.queue(queue.name)
         self._taken = keys.places(queue.name)
@@ -64,17 +79,44 @@ class Places:
         self.free_at = math.inf
         if not (await self._store.scan(self._waiting, limit=1)).entries:
             return []
+        places = await self._read(now)
+        free = min(most, self._queue.concurrency - sum(each.lender not in places for each in places.values()))
+        free = self._within_rate(free) if free > 0 else 0
+        return await self._next(free) if free else []
+
+    async def lend(self, now: float, lender: str, head: Head, version: int) -> Commit | None:
+        """Return the commit that gives a waiting run the place of `lender`, or None if that has to wait."""
+        places, key, per_key = await self._read(now), quoted(head.key), self._queue.per_key
+        if lender not in places or any(each.lender == lender for each in places.values()):
+            return None
+        is_full = per_key is not None and key != places[lender].key and self._running[key] >= per_key
+        if is_full or not self._within_rate(1):
+            return None
+        place = f"{self._keys.place(head)}/{lender}"
+        placed = msgspec.structs.replace(head, place=place, queued=False, ready=True)
+        return joined(self._keys.change(head, version, placed), self.commit([self._keys.index(head)]))
+
+    async def _read(self, now: float) -> dict[str, _Place]:
+        """Read the state of the queue, and return the places by run."""
         # The record comes before the places: if another node gives some meanwhile, `commit` fails.
         entry = await self._store.get(self._record)
         self._served = _Served() if entry is None else _read_served(entry.value)
         self._version, self._now = version_of(entry), now
-        taken = await read_all(self._store, self._taken)
-        self._running = Counter(_first(place.key, self._taken) for place in taken)
-        free = min(most, self._queue.concurrency - len(taken))
-        if free > 0 and self._queue.rate is not None:
-            free, _, wait_s = grant(self._queue.rate, self._served.due, now, least=1, most=free)
-            self.free_at = now + wait_s if wait_s else math.inf
-        return await self._next(free) if free > 0 else []
+        places = {}
+        for entry in await read_all(self._store, self._taken):
+            key, workflow, id_, *lender = entry.key[len(self._taken) :].split("/")
+            places[f"{workflow}/{id_}"] = _Place(key, "/".join(lender))
+        self._running = Counter(
+            key for key, lender in places.values() if lender not in places or places[lender].key != key
+        )
+        return places
+
+    def _within_rate(self, most: int) -> int:
+        """Return how many runs the rate lets begin now, up to `most`."""
+        if self._queue.rate is not None:
+            most, _, wait_s = grant(self._queue.rate, self._served.due, self._now, least=1, most=most)
+            self.free_at = self._now + wait_s if wait_s else math.inf
+        return most
 
     async def _next(self, most: int) -> list[str]:
         found: list[str] = []

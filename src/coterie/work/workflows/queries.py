@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Generic, TypeVar
 
 from ...errors import InvalidArgument
 from ...kernel import checked_name
+from ...kernel.executions import recorded
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from .steps import body_here, step_here
 
@@ -30,8 +32,19 @@ class Query(Generic[R]):
         body_here(f"{self.name}.set(...)").answers[self.name] = self._encode(value)
 
     async def report(self, value: R) -> None:
-        """Set the answer from inside a step, and store it now. Each change costs one commit."""
-        await step_here(f"{self.name}.report(...)").report(self.name, self._encode(value))
+        """Set the answer from inside a step, and store it now. That costs one commit."""
+        step = step_here(f"{self.name}.report(...)")
+        await step.run.report(step.key, self.name, self._encode(value))
+
+    async def reported(self) -> R | None:
+        """Return what the running step has last reported, also in an earlier attempt or on another node.
+
+        So a long step can continue where it was. What other steps or the body have set does not count.
+        """
+        step = step_here(f"{self.name}.reported()")
+        read = partial(step.run.reported, step.key, self.name)
+        answer = await recorded(f"reported {self.name}", read, bytes | None)
+        return None if answer is None else self.codec.decode(answer)
 
     def _encode(self, value: R) -> bytes:
         try:

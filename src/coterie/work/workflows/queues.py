@@ -16,8 +16,8 @@ _MAX_PLACES = 10_000
 class Queue:
     """Limits runs: `concurrency` in total, `per_key` for each key, and `per_s` starts per second.
 
-    A run holds its place until it ends or is parked, even while it sleeps or if its node dies. See
-    `app.queue`.
+    A run holds its place until it ends or is parked, even while it sleeps or if its node dies. While it
+    waits for another run in the same queue, it lends that one its place. See `app.queue`.
     """
 
     def __init__(

@@ -127,7 +127,9 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
     """Says that a run was given the signal with an id."""
 
     digest: bytes
-    """Of its value."""
+    """Of its value; empty if the receipt had expired when the answer came."""
+    answer: bytes = b""
+    """That of the run, if the signal is an update."""
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -180,6 +182,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether it waits for a place, and its time has come, while it is due."""
     place: str = ""
     """The key of its place in the queue, from when it has one."""
+    lenders: Mapping[str, str] = {}
+    """By queue, the run with a place in it that waits for this one: its parent, or a further ancestor."""
     claim: str = ""
     """New with each owner."""
     takeovers: int = 0

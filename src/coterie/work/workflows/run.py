@@ -230,7 +230,7 @@ class Run(OwnedRun, Player):
             return
         runs, key = self.runs, self.key_of(call)
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
-        id_, who = RunningStep(key, self.report).step_key, self.head.principal
+        id_, who = RunningStep(key, self).step_key, self.head.principal
         if call.function.per_tenant and who is not None and who.tenant:
             id_ = tenant_prefix(call.function, who.tenant) + id_
         child = path_of(call.function.name, id_)
@@ -349,7 +349,7 @@ class Run(OwnedRun, Player):
         key, number = execution.pages.prefix[:-1], execution.pages.tries.failures + 1
         is_transaction = isinstance(cast("object", function), SelfRecording)
         own = StepRecord(name, b"", self._detail(call, number, began)) if is_transaction else None
-        running = RunningStep(key, self.report)
+        running = RunningStep(key, self)
         span, metadata = stepping(self._span, self.head, name, number)
         CURRENT.set(
             Call(

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -32,7 +33,7 @@ from .places import Places
 from .queues import Queue
 from .records import Head, Status, read_head
 from .run import Run
-from .runs import POLL_S, WAKE, Runs
+from .runs import POLL_S, WAKE, Runs, lenders_here
 from .workload import MAX_RUNS, Workload
 
 __all__ = ["Runner"]
@@ -47,6 +48,8 @@ _KEYS_PER_RUN = 6
 """To take a run from a queue: its head and its place, a check of each, and its old and its new index."""
 _HEAD_START_S = 0.05
 """How long this node leaves the places in a queue to the one that it has told of them."""
+_LEND_S = 1.0
+"""How often a run tries to lend its place, while something prevents that."""
 _MAX_TAKEOVERS = 20
 """A run is parked after this many takeovers in a row without a new record. It is for a body that kills its
 node: the supervisor finds a step that does much sooner."""
@@ -70,6 +73,8 @@ class Runner(Runs):
             ("workflow", "event"),
         )
         self.meters: dict[str, Meter] = {name: Meter("workflow") for name in workflows}
+        self._loans: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By lender: whose turn it is to borrow its place."""
         self._claiming: set[str] = set()
         self._names = {workflow.base for workflow in workflows.values()}
         self._claims = itertools.count()
@@ -91,12 +96,36 @@ class Runner(Runs):
         self.events.add((head.workflow, "started"))
 
     async def _settled(self, path: str) -> Head:
-        run = self.runs.get(path)
-        if run is not None:
-            await run.over.wait()
-            if run.head.is_settled:
-                return run.head
-        return await super()._settled(path)
+        lending = None
+        if lenders := lenders_here():
+            lending = self._background.run("lending a place in a queue", partial(self._lend, path, lenders))
+        try:
+            if (run := self.runs.get(path)) is not None:
+                await run.over.wait()
+                if run.head.is_settled:
+                    return run.head
+            return await super()._settled(path)
+        finally:
+            if lending is not None:
+                lending.cancel()
+
+    async def _lend(self, path: str, lenders: Mapping[str, str]) -> None:
+        """If a run waits in a queue, give it the place of the run that waits for it. Ends by cancellation."""
+        queue = self.queues.get((await self.read(path)).queue)
+        if queue is None or (lender := lenders.get(queue.name)) is None:
+            return
+        places, turn = Places(self.store, self.keys, queue), self._loans.setdefault(lender, asyncio.Lock())
+        while True:
+            with suppress(Conflict):
+                async with turn:
+                    head, version = await self.find(path)
+                    if not head.needs_place:
+                        return
+                    if head.queued and (loan := await places.lend(self.clock.time(), lender, head, version)):
+                        await self.store.commit(loan)
+                        self._announce(msgspec.structs.replace(head, queued=False))
+                        await asyncio.Event().wait()  # The next borrower's turn comes when this one ends.
+                await asyncio.sleep(_LEND_S)
 
     def _announce(self, head: Head) -> None:
         if head.can_time_out and head.timeout_s < POLL_S:

@@ -7,10 +7,11 @@ that a transaction does.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -25,7 +26,9 @@ from ...errors import (
     KeyReused,
     LeaseLost,
     NotFound,
+    Outcome,
     Overloaded,
+    Parked,
     PermissionDenied,
     Unavailable,
 )
@@ -61,9 +64,12 @@ from .records import (
     read_signals,
 )
 from .signals import Message
+from .steps import Coro, RunningStep
 from .tracing import starting
 
-__all__ = ["POLL_S", "WAKE", "Runs", "Start"]
+__all__ = ["POLL_S", "WAKE", "Runs", "Start", "lenders_here"]
+
+T = TypeVar("T")
 
 WAKE = Question[None, bool]("workflows")
 """The message that tells a node that a run is due."""
@@ -89,6 +95,8 @@ class Start(msgspec.Struct, frozen=True):
     options: Options
     message: Message | None = None
     """A signal for the run, whether it is new or not."""
+    awaited: bool = False
+    """Whether the caller goes on to wait for the run."""
 
 
 class Runs:
@@ -150,9 +158,21 @@ class Runs:
         async for _ in Attempts(self.entropy):
             draft = Draft(self.store)
             await self.draft_signal(draft, path, message)
-            if await self._commit(draft, step) is not None:
+            if await self._commit(draft, step, message.id.encode()) is not None:
                 return
         raise Conflict(f"the run {path} changed during each attempt to give it a signal")
+
+    async def answer(self, path: str, update: str, id_: str, answer: bytes) -> None:
+        """Put a run's answer to an update into the receipt, unless that has one."""
+        async for _ in Attempts(self.entropy):
+            draft, key = Draft(self.store), self.keys.receipt(await self.read(path), update, id_)
+            receipt = read_receipt(found) if (found := await draft.read(key)) else Receipt(b"")
+            if not receipt.answer:
+                answered = Receipt(receipt.digest, self.payloads(path).seal(answer))
+                await draft.retain(key, encode(answered), self.retention)
+            if await self._commit(draft, PLAIN) is not None:
+                return
+        raise Conflict(f"the update {id_!r} to {path} changed during each attempt to answer it")
 
     async def _commit_start(self, draft: Draft, step: Step, head: Head) -> bool:
         return await self._commit(draft, step, head.id.encode()) is not None
@@ -211,6 +231,7 @@ class Runs:
             key=options.key,
             priority=options.priority,
             queued=queue is not None and due <= now,
+            lenders=lenders_here() if start.awaited else {},
             attributes=options.attributes,
             principal=_caller(),
             seen=save_session(),
@@ -277,7 +298,7 @@ class Runs:
         key, payloads = self.keys.receipt(head, message.name, message.id), self.payloads(head.path)
         if (receipt := await draft.read(key)) is None:
             await draft.retain(key, encode(Receipt(payloads.mark(message.digest))), self.retention)
-        elif not payloads.is_mark(read_receipt(receipt).digest, message.digest):
+        elif (mark := read_receipt(receipt).digest) and not payloads.is_mark(mark, message.digest):
             raise KeyReused(
                 f"the run {head.path} was given the signal {message.id!r} before, with another value",
                 hint="use a new id for each signal",
@@ -345,13 +366,29 @@ class Runs:
 
     async def wait(self, path: str) -> Head:
         """Wait until a run has ended or is parked, within the deadline of the calling code."""
-        if (deadline := current().deadline) is None:
-            return await self._settled(path)
-        return await within(
-            self._settled(path),
-            deadline,
-            lambda: DeadlineExceeded(f"the run {path} has not ended in time", hint="it is still running"),
-        )
+        return await _in_time(self._settled(path), f"the run {path} has not ended in time")
+
+    async def answer_to(self, path: str, update: str, id_: str) -> bytes:
+        """Wait for a run's answer to an update, within the deadline of the calling code."""
+        return await _in_time(self._answered(path, update, id_), f"the run {path} has not answered in time")
+
+    async def _answered(self, path: str, update: str, id_: str) -> bytes:
+        for polls in itertools.count():
+            await asyncio.sleep(backoff_s(polls, first_s=0.005, longest_s=1.0))
+            with suppress(Unavailable):
+                head = await self.read(path)  # First: a run answers before it ends.
+                entry = await self.store.get(self.keys.receipt(head, update, id_))
+                if entry is not None and (answer := read_receipt(entry.value).answer):
+                    return self.payloads(path).open(answer)
+                if head.has_ended:
+                    raise Conflict(
+                        f"the run {path} has ended without answering {update!r}: it is {head.status}",
+                        outcome=Outcome.UNKNOWN,
+                    )
+                if head.is_settled:
+                    hint = f"resume it, and send the update again with id={id_!r} to get the answer"
+                    raise Parked(f"the run {path} is parked: {head.error}", hint=hint)
+        raise AssertionError("the count never ends")
 
     async def _settled(self, path: str) -> Head:
         """Return the state of a run once it has ended or is parked."""
@@ -533,6 +570,14 @@ class Runs:
         return False
 
 
+def lenders_here() -> Mapping[str, str]:
+    """Return by queue the runs whose places are idle while the calling code waits, if that is a step."""
+    if not isinstance(running := current().work, RunningStep):
+        return {}
+    head = running.run.head
+    return {**head.lenders, head.queue: head.path} if head.place else head.lenders
+
+
 def _caller() -> Principal | None:
     call = CURRENT.get(None)
     return None if call is None else call.principal
@@ -540,6 +585,13 @@ def _caller() -> Principal | None:
 
 def _same(one: Principal | None, other: Principal | None) -> bool:
     return (one and one.identity) == (other and other.identity)
+
+
+async def _in_time(waiting: Coro[T], late: str) -> T:
+    """Await something within the deadline of the calling code; `late` is the message otherwise."""
+    if (deadline := current().deadline) is None:
+        return await waiting
+    return await within(waiting, deadline, lambda: DeadlineExceeded(late, hint="it is still running"))
 
 
 def _no_run(path: str) -> NotFound:

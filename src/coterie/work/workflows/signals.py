@@ -15,7 +15,7 @@ from ...ports.codec import UNENCODABLE, Codec, canonical, codec_for
 from .payloads import INLINE_BYTES
 from .records import checked_id
 
-__all__ = ["Message", "Signal"]
+__all__ = ["Message", "Signal", "checked_validator"]
 
 R = TypeVar("R")
 
@@ -31,18 +31,23 @@ class Message(msgspec.Struct, frozen=True):
     """If it has one, the run receives it once, however often it is sent."""
 
 
+def checked_validator(name: str, validate: Callable[[R], object] | None) -> Callable[[R], object] | None:
+    """Return the validator of a signal; raise `InvalidConfiguration` if it would have to be awaited."""
+    if inspect.iscoroutinefunction(validate):
+        raise InvalidConfiguration(
+            f"the validator of {name!r} cannot be async",
+            hint="let it look only at the value, and check the rest in the workflow",
+        )
+    return validate
+
+
 class Signal(Generic[R]):
     """A kind of message to runs of workflows: `await handle.signal(approved, True)`."""
 
     def __init__(self, name: str, tp: type[R], validate: Callable[[R], object] | None = None) -> None:
-        if inspect.iscoroutinefunction(validate):
-            raise InvalidConfiguration(
-                f"the validator of {name!r} cannot be async",
-                hint="let it look only at the value, and check the rest in the workflow",
-            )
         self.name: str = checked_name("a signal", name)
         self.codec: Codec[R] = codec_for(tp)
-        self._validate = validate
+        self._validate = checked_validator(name, validate)
 
     def __repr__(self) -> str:
         return f"<signal {self.name}>"

@@ -10,7 +10,7 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from types import coroutine
-from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar, TypeVarTuple, cast, overload
 
 import msgspec
 
@@ -20,7 +20,7 @@ from ...kernel import SelfRecording
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
-from .records import FOREVER_S, UNDO
+from .records import FOREVER_S, UNDO, Head
 from .signals import Signal
 
 __all__ = [
@@ -168,12 +168,28 @@ class ContinueCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 Awaited: TypeAlias = StepCall | SleepCall | GatherCall | WaitCall | ContinueCall
 
 
+class RunOfStep(Protocol):
+    """What a step can ask of its run."""
+
+    @property
+    def head(self) -> Head:
+        """Its state."""
+        ...
+
+    async def report(self, key: str, query: str, answer: bytes) -> None:
+        """Store the run's answer to a query, and note that the step with this key has given it."""
+        ...
+
+    async def reported(self, key: str, query: str) -> bytes | None:
+        """Return the last answer that the step with this key has given to a query."""
+        ...
+
+
 class RunningStep(NamedTuple):
     """The step that the running code belongs to. `key` is that of its record."""
 
     key: str
-    report: Callable[[str, bytes], Awaitable[None]]
-    """Stores the run's answer to the query with a name."""
+    run: RunOfStep
 
     @property
     def step_key(self) -> str:

@@ -28,10 +28,12 @@ from .runs import Runs, Start
 from .signals import Message, Signal
 from .status import RunStatus
 from .steps import ContinueCall, Coro, ask, body_here, digest
+from .updates import Update
 
 __all__ = ["Handle", "Starter", "Workflow"]
 
 A = TypeVar("A")
+B = TypeVar("B")
 P = ParamSpec("P")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
@@ -90,7 +92,11 @@ class Handle(Generic[R]):
 
     async def status(self) -> RunStatus:
         """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
-        return RunStatus.of(await (await self._runs()).read(self.path), self.id)
+
+        async def read() -> RunStatus:
+            return RunStatus.of(await (await self._runs()).read(self.path), self.id)
+
+        return await recorded(f"status of {self.path}", read, RunStatus)
 
     async def cancel(self) -> None:
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone.
@@ -128,6 +134,24 @@ class Handle(Generic[R]):
         async with begin_step(name, message.digest, id, keys=self.workflow.encrypt) as step:
             if step.record is None:
                 await _acting(runs.signal(self.path, message, step))
+
+    async def update(self, update: Update[A, B], value: A, *, id: str = "") -> B:  # noqa: A002
+        """Send the run a value as `signal` does, and wait for its answer.
+
+        Raises `Conflict` if the run ends without answering, and `Parked` if it needs a person first. If the
+        caller stops waiting, the run still gets the value. Sending it again with the same `id` returns the
+        one answer.
+        """
+        runs, keys, id_ = await self._runs(), self.workflow.encrypt, id
+        name, request = f"update {update.name} to {self.path}", update.request(value, id)
+        async with begin_step(name, request, keys=keys) as step:
+            if isinstance(step, RecordedStep) and step.record is not None:
+                id_ = step.answer.decode()
+            else:
+                id_ = id_ or runs.entropy.identifier()
+                await _acting(runs.signal(self.path, update.message(replace(request, id=id_), id_), step))
+        wait = partial(runs.answer_to, self.path, update.name, id_)
+        return update.answers.decode(await recorded(f"answer to {name}", wait, bytes, id_, keys=keys))
 
     def staged(self, draft: Draft, message: Message, /) -> None:
         """Implement `Transaction.signal`."""
@@ -192,8 +216,12 @@ class Starter(Generic[P, R]):
 
     async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a run, or find the one with this id, and return its handle."""
+        return await self._start(args, kwargs, awaited=False)
+
+    async def _start(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, awaited: bool) -> Handle[R]:
         workflow = self._workflow
         start = workflow.to_start(args, kwargs, self._options, self._message, self._options.id)
+        start = replace(start, awaited=awaited)
         async with begin_step(
             f"start {workflow.name}", *self._identity(start), keys=workflow.encrypt
         ) as step:
@@ -211,7 +239,7 @@ class Starter(Generic[P, R]):
 
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the one with this id, and wait for its result."""
-        handle = await self.start(*args, **kwargs)
+        handle = await self._start(args, kwargs, awaited=True)
         return await handle.result()
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -393,8 +421,12 @@ class Workflow(WorkflowDefinition[P, R]):
 
         chosen = tuple(map(Status, statuses or Status))
         wanted = Filter(statuses=chosen, workflow=self.base, attributes=attributes)
-        heads = await find_runs(runs, wanted, limit=limit, may=may)
-        return [RunStatus.of(head, head.id[len(prefix) :]) for head in heads]
+
+        async def read() -> list[RunStatus]:
+            heads = await find_runs(runs, wanted, limit=limit, may=may)
+            return [RunStatus.of(head, head.id[len(prefix) :]) for head in heads]
+
+        return await recorded(f"find {self.base}", read, list[RunStatus], prefix, wanted, limit)
 
     def to_start(
         self,

@@ -1,0 +1,64 @@
+"""`app.update`: signals that the run answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar, Generic, TypeVar
+
+import msgspec
+
+from ...errors import InvalidArgument
+from ...ports.codec import UNENCODABLE, Codec, codec_for
+from ...ports.context import current
+from .runs import Runs
+from .signals import Signal, checked_validator
+from .steps import Coro, step, step_here
+
+__all__ = ["Request", "Update"]
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+
+class Request(msgspec.Struct, Generic[A, R], frozen=True):
+    """What `wait_for` returns for an update: the `value` that was sent, and the means to answer it."""
+
+    update: ClassVar[Update[Any, Any]]
+
+    value: A
+    id: str = ""
+    """That of the signal. Empty if nobody waits for the answer."""
+
+    def answer(self, result: R) -> Coro[None]:
+        """Give the sender its answer, as a step of the workflow. Only the first answer counts."""
+        name, codec = self.update.name, self.update.answers
+        try:
+            encoded = codec.encode(codec.validate(result))
+        except UNENCODABLE as error:
+            raise InvalidArgument(f"the answer to the update {name!r}: {error}") from error
+        return step(answer, name, self.id, encoded)
+
+
+class Update(Signal[Request[A, R]]):
+    """A signal whose sender waits for an answer: `left = await handle.update(withdraw, 5)`."""
+
+    def __init__(
+        self, name: str, tp: type[A], answer: type[R], validate: Callable[[A], object] | None = None
+    ) -> None:
+        self.answers: Codec[R] = codec_for(answer)
+        self.request: type[Request[A, R]] = msgspec.defstruct(  # type: ignore[assignment]
+            "Request", [("value", tp)], bases=(Request,), namespace={"update": self}
+        )
+        """The kind of `Request` that it delivers."""
+        check = checked_validator(name, validate)
+        super().__init__(name, self.request, check and (lambda request: check(request.value)))
+
+    def __repr__(self) -> str:
+        return f"<update {self.name}>"
+
+
+async def answer(update: str, id_: str, result: bytes) -> None:
+    """Store the answer to an update."""
+    if id_:
+        path = step_here("answer(...)").run.head.path
+        await current().bindings[Runs].answer(path, update, id_, result)
