@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from ..errors import Outcome, outcome_of
 from ..kernel import Execution, Journal, Owner, Runtime, Step, StepRecord
+from ..kernel.commits import in_parts
 from ..kernel.executions import OUTAGES, SUSPECT, FinalStep, outage_pause_s, patiently
 from ..kernel.partitions.groups import Ownership
 from ..ports.log import Stored
@@ -163,9 +164,8 @@ class Checkpoint:
             cursor = progress.cursor()
             covered = self._covered(cursor, progress.begun_below)
             await self._write(cursor)
-            size = self._store.guarantees.max_commit_keys - 1
-            parts = (tuple(covered[first : first + size]) for first in range(0, len(covered), size))
-            await asyncio.gather(*(self._owner.commit(Commit((), part)) for part in parts))
+            parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self._owner.checks))
+            await asyncio.gather(*map(self._owner.commit, parts))
             self.journal.keys.difference_update(covered)
 
     def _covered(self, cursor: Cursor, begun_below: int) -> list[str]:

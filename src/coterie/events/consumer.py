@@ -22,6 +22,7 @@ from msgspec.structs import astuple
 
 from ..errors import Conflict, Overloaded, Unavailable
 from ..kernel import Runtime
+from ..kernel.commits import fitting
 from ..kernel.executions import OUTAGES, SUSPECT, Again, Failed, Tries, patiently
 from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
@@ -33,6 +34,7 @@ from .handling import Handler, Undecodable
 from .progress import Lane, Progress
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits
+from .topic import BATCH_KEYS
 
 __all__ = ["Consumer"]
 
@@ -142,6 +144,9 @@ class _Dispatcher:
         self._supervisor = runtime.supervisor
         self._random = runtime.ports.entropy.random
         self._subscription = subscription
+        self._most = subscription.most
+        if subscription.keys_each:
+            self._most = fitting(runtime.ports.store, each=subscription.keys_each, reserve=BATCH_KEYS)
         self._checkpoint = checkpoint
         self._commits = subscription.transaction is not None
         self._shared: SharedCommits | None = None
@@ -339,7 +344,7 @@ class _Dispatcher:
         if not self._has_work():
             return
         suspects = progress.ready[0].events[0].offset < self._checkpoint.suspects_below
-        batch = worker.batch = progress.take_batch(1 if suspects else self._subscription.most)
+        batch = worker.batch = progress.take_batch(1 if suspects else self._most)
         lane = worker.lane = next(iter(batch))
         events = [event for each, count in batch.items() for event in each.events[:count]]
         events.sort(key=attrgetter("offset"))

@@ -93,12 +93,10 @@ class DeadLetters:
 
     async def prune(self) -> None:
         """Delete the markers of letters that retention has deleted."""
-        size = self._store.guarantees.max_commit_keys
         for _, _, prefix, bounds in await self._partitions():
             entries = await read_all(self._store, prefix)
             stale = tuple(entry.key for entry in entries if entry.key < f"{prefix}{bounds.first:016}")
-            for first in range(0, len(stale), size):
-                await self._store.commit(Commit((), stale[first : first + size]))
+            await erase(self._store, stale)
 
     async def _resolve(self, letter: DeadLetter, *puts: Put) -> bool:
         try:

@@ -13,6 +13,7 @@ import msgspec
 
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Outcome
 from ..kernel import Operations, Retention, Runtime
+from ..kernel.commits import EXECUTION_KEYS, fitting
 from ..kernel.executions import PLAIN, Step, begin_step
 from ..kernel.telemetry import Meter
 from ..ports import Entropy, Log, Store
@@ -39,7 +40,6 @@ IDS_S = 86400.0
 """How long the ids of events are remembered."""
 _MAX_CHUNK_BYTES = 4 * 1024 * 1024
 """So much of `publish_many` is in memory at a time."""
-_MAX_COMMIT_EVENTS = 100
 _SMALL_BYTES = 16 * 1024
 
 
@@ -150,7 +150,9 @@ class Publisher:
         if CURRENT.get().execution is None:
             parts = chunks(records, size_of, _MAX_CHUNK_BYTES)
         else:
-            parts = chunks(records, size_of, MAX_APPEND_BYTES // 2, _MAX_COMMIT_EVENTS)
+            parts = chunks(
+                records, size_of, MAX_APPEND_BYTES // 2, fitting(self._store, reserve=EXECUTION_KEYS)
+            )
         published = False
         try:
             for part in parts:

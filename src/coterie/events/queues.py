@@ -18,6 +18,7 @@ from typing import Any, NoReturn, cast
 
 from ..errors import Conflict, LeaseLost, Unsupported
 from ..kernel import Retention, Runtime, read_all
+from ..kernel.commits import fitting
 from ..kernel.executions import OUTAGES, outage_pause_s
 from ..kernel.partitions.groups import Ownership
 from ..ports import Durability, LogGuarantees, Scope
@@ -39,8 +40,7 @@ _MAX_MESSAGE_BYTES = 940_000
 """Leaves room in a record for the headers of a dead letter."""
 _MAX_KEY = 200
 _MAX_ID = 1000
-_MAX_COMMIT_MESSAGES = 40
-_MAX_PREFETCH = 3 * _MAX_COMMIT_MESSAGES
+_MAX_PREFETCH = 120
 _MAX_BACKLOG = 5000
 _RATE_S = 2.0
 """The time over which the speed of the handlers is measured."""
@@ -132,10 +132,9 @@ class Inbox:
         for message in messages:
             if message not in too_large:
                 pending.setdefault(self._id_key(message), message)
+        most = fitting(self._store, each=3, reserve=1)  # The event, its id, and the check of that.
         async with self._busy:
-            for part in chunks(
-                pending.items(), lambda each: size_of(each[1].record), MAX_APPEND_BYTES, _MAX_COMMIT_MESSAGES
-            ):
+            for part in chunks(pending.items(), lambda each: size_of(each[1].record), MAX_APPEND_BYTES, most):
                 await self._store_new(dict(part))
             await self._queue.acknowledge(leave=too_large)
 

@@ -19,6 +19,7 @@ import msgspec
 
 from ..kernel import Runtime
 from ..kernel.clock import ClusterClock
+from ..kernel.commits import fitting, in_parts
 from ..kernel.partitions.groups import Ownership
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
@@ -36,8 +37,6 @@ __all__ = ["Relay", "sweep"]
 
 _SWEEP_S = 5.0
 _TRIM_S = 60.0
-_MAX_EVENTS = 100
-"""How many events are moved at once. The next commit deletes their keys."""
 
 
 class _Plan(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -72,6 +71,8 @@ class Relay:
         self._outbox = keys.outbox(topic.name, owner.partition)
         self._later = keys.later(topic.name, owner.partition)
         self._relay = keys.relay(topic.name, owner.partition)
+        self._most = fitting(self._store, reserve=2)
+        """How many events are moved at once. The next commit deletes them, beside its plan and its check."""
         self._told = asyncio.Event()
         trims = publisher.log is runtime.ports.log
         self._trim_at = -math.inf if trims else math.inf
@@ -96,11 +97,13 @@ class Relay:
         if plan.keys:  # The last relay may have died before it had appended them.
             found = await asyncio.gather(*map(self._store.get, plan.keys))
             await self._append(plan, [each for each in found if each is not None])
-            plan = await self._next_plan(plan, ())
+            for deleting in in_parts(self._store, Commit((), plan.keys), reserve=1):
+                await self._owner.commit(deleting)  # The plan may come from an engine with larger commits.
+            plan = _Plan(plan.next)
         while True:
             self._told.clear()
             waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due())
-            for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, _MAX_EVENTS):
+            for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, self._most):
                 plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
             if plan.keys:
@@ -137,7 +140,7 @@ class Relay:
             return [], math.inf
         now = await self._cluster_clock.now()
         if page.more and _due_at(page.entries[0]) <= now:
-            page = await self._store.scan(self._later, limit=_MAX_EVENTS)
+            page = await self._store.scan(self._later, limit=self._most)
         for count, entry in enumerate(page.entries):
             if _due_at(entry) > now:
                 return list(page.entries[:count]), _due_at(entry)

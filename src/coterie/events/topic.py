@@ -29,6 +29,7 @@ from ..errors import (
     InvalidConfiguration,
 )
 from ..kernel import checked_function, checked_name
+from ..kernel.commits import EXECUTION_KEYS
 from ..kernel.executions import RetryPolicy, recording
 from ..kernel.telemetry.tracing import UNTRACED
 from ..kernel.tenancy import tenant_prefix
@@ -49,7 +50,7 @@ from .progress import Order
 from .publishing import Publisher
 from .tracing import producing, with_context
 
-__all__ = ["Options", "Subscribing", "Subscription", "Topic"]
+__all__ = ["BATCH_KEYS", "Options", "Subscribing", "Subscription", "Topic"]
 
 E = TypeVar("E")
 E_co = TypeVar("E_co", covariant=True)
@@ -57,6 +58,8 @@ E_co = TypeVar("E_co", covariant=True)
 Gives: TypeAlias = Literal["value", "event", "batch", "events"]
 """What a handler gets: a value, an `Event`, a list of values, or `Event`s in the order of their partition."""
 
+BATCH_KEYS = EXECUTION_KEYS + 10
+"""How many keys of a commit a batch leaves for what it needs once, such as the position of a view."""
 _MAX_AT_ONCE = 1000
 
 
@@ -354,6 +357,7 @@ class Subscription(Generic[E]):
         ordered: bool = True,
         concurrency: int = 1,
         most: int = 1,
+        keys_each: int = 0,
         within_s: float = 0.0,
     ) -> None:
         checked_function(f"the handler of {topic!r}", handler, "event")
@@ -378,6 +382,8 @@ class Subscription(Generic[E]):
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
         self.native: bool = native
         self.most: int = Range(1, _MAX_AT_ONCE, unit="events").whole(f"most {of}", most)
+        self.keys_each = keys_each
+        """If not 0, a batch is as large as one commit allows, given that each event takes so many keys."""
         self.within_s: float = Range(0, 60).number(f"within_s {of}", within_s)
         self.handler: Callable[..., Awaitable[None]] = handler
         self.transaction: Transactional[[Any], None] | None = None

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from ..ports.store import Check, Commit, Store
 
-__all__ = ["EXECUTION_KEYS", "erase", "in_parts", "joined", "size_of"]
+__all__ = ["EXECUTION_KEYS", "erase", "fitting", "in_parts", "joined", "size_of"]
 
 EXECUTION_KEYS = 8
 """How many keys an execution may add to the commit of an effect. Every effect leaves room for them."""
@@ -19,6 +19,12 @@ def size_of(commit: Commit) -> int:
     return (
         len(commit.puts) + len(commit.deletes) + len(commit.checks) + len(commit.fences) + len(commit.ranges)
     )
+
+
+def fitting(store: Store, *, each: int = 1, reserve: int = 0) -> int:
+    """Return how many items of `each` keys fit into a commit beside `reserve` other keys; at least one."""
+    limits = store.guarantees
+    return max(1, (limits.max_commit_keys - reserve) // each) if limits.multi_key_commit else 1
 
 
 def joined(*commits: Commit) -> Commit:
@@ -37,9 +43,8 @@ def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Comm
 
     Each part has all the conditions of `commit`. A commit that writes nothing has no parts.
     """
-    limits, puts, deletes = store.guarantees, commit.puts, commit.deletes
-    conditions = size_of(commit) - len(puts) - len(deletes)
-    size = max(1, limits.max_commit_keys - conditions - reserve) if limits.multi_key_commit else 1
+    puts, deletes = commit.puts, commit.deletes
+    size = fitting(store, reserve=reserve + size_of(commit) - len(puts) - len(deletes))
     while puts or deletes:
         rest = max(0, size - len(puts))
         yield replace(commit, puts=puts[:size], deletes=deletes[:rest])

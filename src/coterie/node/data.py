@@ -19,6 +19,7 @@ from typing import Protocol
 
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
 from ..kernel import Block, NodeConfig, Retention
+from ..kernel.commits import fitting
 from ..ports import Log, Store, mask_url
 from ..ports.log import Stored
 from ..ports.store import Commit, Entry, Put
@@ -32,7 +33,7 @@ from .moved_log import MovedLog, copied, original
 __all__ = ["Difference", "EngineData", "compare", "export_data", "import_data", "open_data"]
 
 _PAGE_BYTES = 8 * 1024 * 1024
-_COMMIT_KEYS = 100
+_APPEND_RECORDS = 100
 _COMMIT_BYTES = 512 * 1024
 _LEASE_KEYS = 1000
 """How many entries share a lease. Some engines keep the names of all in one record."""
@@ -344,7 +345,10 @@ class _Round:
             elif there is not None:
                 self._found.extra += 1
                 self._deletes.append(there.key)
-            if len(self._puts) + len(self._deletes) >= self._most_keys or self._bytes > _COMMIT_BYTES:
+            if (
+                len(self._puts) + len(self._deletes) >= fitting(self._target.store)
+                or self._bytes > _COMMIT_BYTES
+            ):
                 await self._commit()
         await self._commit()
         if self._topics:
@@ -359,11 +363,6 @@ class _Round:
                 if item.key >= newest[0].key:
                     return (item.key, item.value) == (newest[0].key, newest[0].value)
         return not newest
-
-    @property
-    def _most_keys(self) -> int:
-        guarantees = self._target.store.guarantees
-        return min(_COMMIT_KEYS, guarantees.max_commit_keys) if guarantees.multi_key_commit else 1
 
     async def _wanted(self) -> AsyncIterator[Item]:
         async for item in self._source.entries():
@@ -410,7 +409,7 @@ class _Round:
                 await self._trim(place)
                 there = _nothing()
             self._found.missing += 1
-            if len(self._records) >= _COMMIT_KEYS or self._bytes + len(line.record.value) > _COMMIT_BYTES:
+            if len(self._records) >= _APPEND_RECORDS or self._bytes + len(line.record.value) > _COMMIT_BYTES:
                 await self._append(place)
             self._records.append(line)
             self._bytes += len(line.record.value)

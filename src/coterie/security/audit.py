@@ -20,6 +20,7 @@ import msgspec
 
 from ..errors import Conflict, CorruptData, NotFound
 from ..kernel import Attempts, Runtime
+from ..kernel.commits import fitting
 from ..kernel.reading import pages
 from ..kernel.settings.config import MIN_AUDIT_S
 from ..ports import Clock, Entropy, Store
@@ -173,7 +174,7 @@ class AuditChain:
 
     async def _oldest_first(self, number: int) -> list[tuple[Checkpoint, Link]]:
         """Return the links from `number` on: as many as one commit can delete, and one more."""
-        count = 1 + (_TRIM_LINKS if self._store.guarantees.multi_key_commit else 1)
+        count = 1 + min(_TRIM_LINKS, fitting(self._store))
         found = await asyncio.gather(*map(self.get, range(number, number + count)))
         return [each for each in found if each is not None]
 

@@ -7,6 +7,7 @@ import pydantic
 import pytest
 from actor_kit import ActorCluster, Notes, Pads, Refused, outcomes, virtual
 from safeguards import without
+from virtual import simulate
 
 from coterie import (
     Actor,
@@ -31,6 +32,8 @@ from coterie.errors import InvalidConfiguration, TooLarge
 from coterie.gateway.admin import actors as admin
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.maps import delete_entry, put_entry
+from coterie.testing import Cluster
+from coterie.work.actors.records import partition_of
 
 
 @virtual
@@ -390,3 +393,30 @@ def test_a_bad_declaration_says_what_is_wrong(base: Any, members: Any, options: 
 
     with pytest.raises(InvalidConfiguration, match=message):
         App("bad").actor(type("Bad", (Base,), {"call": method, **members}), **options)
+
+
+def test_a_busy_actor_delays_no_reminder_of_another() -> None:
+    app, rung = App("calendar"), []
+
+    @app.actor
+    class Calendar(Actor[int]):
+        async def plan(self, count: int, after_s: float) -> None:
+            for number in range(count):
+                self.remind(self._ring, after_s=after_s, name=str(number))
+
+        async def _ring(self) -> None:
+            rung.append(self.key)
+            await asyncio.sleep(1)
+
+    neighbour = next(key for key in map(str, range(9999)) if partition_of(key) == partition_of("busy"))
+
+    async def scenario() -> None:
+        async with Cluster(app, nodes=1):
+            await app.client(Calendar).for_key("busy").plan(40, 10)
+            await app.client(Calendar).for_key(neighbour).plan(1, 12)
+            await asyncio.sleep(13)
+            assert neighbour in rung
+            await asyncio.sleep(45)
+            assert rung.count("busy") == 40
+
+    simulate(scenario)

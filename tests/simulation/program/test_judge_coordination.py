@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
+
 from coterie.ports.store import Fence
 from coterie.testing.simulation.program.evidence import Acquired, FencedWrite, Noted, Ran, Reserved
 from coterie.testing.simulation.program.judge import judge
@@ -118,3 +120,19 @@ def test_ticks_that_are_over_are_kept_up_to_a_limit() -> None:
     book.is_over("report", 3.0, 9)
     assert len(book.over) == 3
     assert "evidence: the universe had more operations than are recorded" in str(book.sentence())
+
+
+@pytest.mark.parametrize(
+    ("host", "token", "accepted"), [("node-1", 3, True), ("node-1", 4, False), ("node-2", 3, False)]
+)
+def test_only_its_holder_tries_a_tick_again_and_only_after_a_failure(
+    host: str, token: int, accepted: bool
+) -> None:
+    book = Book()
+    failed = book.begin("node-1", "run", "report")
+    book.error(failed, ConnectionError())
+    book.add(Ran(failed, 10.0, 1, 3, True), book.ran)
+    book.run(host, 10.0, token)
+    assert (book.sentence() is None) == accepted
+    book.run(host, 10.0, token)
+    assert "both ran" in str(book.sentence())

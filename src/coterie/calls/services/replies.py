@@ -42,6 +42,7 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Execution, Journal, Retention
+from ...kernel.commits import fitting
 from ...kernel.executions import Payloads
 from ...kernel.telemetry import Counter
 from ...ports.background import Background, cancel_and_wait
@@ -60,8 +61,6 @@ _log = logging.getLogger("coterie.services")
 
 MAX_ENDINGS = 1000
 """With this many ended claims that the Store does not know of, no new claims are made."""
-_MAX_DELETED = 64
-"""How many records of steps are deleted with the end of a call. Others vanish with their lease."""
 _LATE_S = 10.0
 """How long a commit without an answer may still take effect: longer than any engine lets a commit take."""
 
@@ -397,7 +396,7 @@ class Replies:
                 await self._store.commit(Commit((), (stored,), check, relaxed=True))
                 return True
             lease = await self._retention.lease()
-            journal = ending.journal[:_MAX_DELETED]
+            journal = ending.journal[: fitting(self._store, reserve=2)]  # The others vanish with their lease.
             # If the reply is lost with the power of the machine, the steps in the journal make it again.
             relaxed = bool(journal)
             try:

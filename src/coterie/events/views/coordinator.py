@@ -14,12 +14,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
 from ...errors import TooLarge
 from ...kernel import Runtime
+from ...kernel.commits import fitting
 from ...kernel.membership import MembershipBlock
 from ...kernel.partitions.groups import Unit
 from ...ports.context import CURRENT, Call
@@ -27,7 +29,7 @@ from ...state.strong import StrongMap, Transaction, Transactional
 from ...state.strong.batches import in_batches
 from ..keys import RELAY, Keys
 from ..progress import read_cursor
-from ..topic import Subscription
+from ..topic import BATCH_KEYS, Subscription
 from .tables import CONTROL, Control, Position, read_timer, versioned
 from .view import View, run_callbacks
 from .windows import Activity, Window
@@ -59,6 +61,7 @@ class Coordinator:
         self._runtime = runtime
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
+        self._batch = fitting(runtime.ports.store, each=view.keys_each, reserve=BATCH_KEYS)
         self._keys = Keys(runtime.app.name)
         self._view = view
         self._tables = view.tables
@@ -149,9 +152,9 @@ class Coordinator:
 
         if view.into is not None:
             for table, prefix in ((view.into, ""), (self._tables.cells, view.own())):
-                async for keys in _batches(table, prefix, view.batch):
+                async for keys in _batches(table, prefix, self._batch):
                     # Index records also need room in the commit.
-                    await in_batches(keys, view.batch, copy)
+                    await in_batches(keys, self._batch, copy)
 
     async def _delete_versions(self, oldest: int) -> None:
         @Transactional
@@ -162,7 +165,7 @@ class Coordinator:
         tables = self._tables
         for table in (tables.cells, tables.timers, tables.positions, tables.watermarks):
             while keys := [item.key async for item in table.scan(limit=100) if item.key < versioned(oldest)]:
-                await delete(table, keys)
+                await in_batches(keys, len(keys), partial(delete, table))
 
     # Event time.
 
@@ -180,7 +183,7 @@ class Coordinator:
             # From this commit on, no event can set an earlier timer. So timers fire in their order.
             await Transactional(self._advance)(watermark)
         timers = [each for each in await self._timers(_MAX_TIMERS) if read_timer(each)[0] <= watermark]
-        fired, size = 0, view.batch
+        fired, size = 0, self._batch
         while fired < len(timers):
             try:
                 if not await Transactional(self._fire)(timers[fired : fired + size]):

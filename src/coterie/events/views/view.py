@@ -29,8 +29,6 @@ from .windows import LateEvent, timestamp
 
 __all__ = ["View", "ViewStatus", "run_callbacks"]
 
-_COMMIT_KEYS = 110
-"""How many of a commit's 128 keys a batch plans to use. If it needs too many, the consumer splits it."""
 _POLL_S, _POLLS = 0.25, 20
 """How a batch waits for its turn. After that, the consumer logs it and tries again."""
 _MAX_VERSIONS = 999_999
@@ -72,15 +70,15 @@ class View:
         self.into: StrongMap[Any] | None = into
         self.tables: Tables = Tables(name)
         # An event checks and writes its cell, and writes the map and its timers. Callbacks get three keys.
-        self.batch: int = _COMMIT_KEYS // (3 + len(operator.timers(0)) + (3 if operator.then else 0))
-        """How many events, or timers, share a transaction."""
+        self.keys_each: int = 3 + len(operator.timers(0)) + (3 if operator.then else 0)
+        """How many keys of a commit an event or a timer plans to use. A batch that needs more is split."""
         self.subscriptions: tuple[Subscription[Any], ...] = tuple(
             Subscription(
                 source.topic,
                 group=f"view-{name}-v{version}",
                 handler=partial(self._apply, index),
                 gives="events",
-                most=self.batch,
+                keys_each=self.keys_each,
                 retry=Retry(attempts=1),  # A fold is pure: it would fail again.
                 start="earliest",
             )

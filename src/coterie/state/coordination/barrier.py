@@ -15,8 +15,10 @@ from ...errors import (
     InvalidArgument,
     LeaseLost,
     Outcome,
+    TooLarge,
     Unavailable,
 )
+from ...kernel.commits import fitting
 from ...kernel.names import quoted
 from ...ports.codec import record_decoder
 from ...ports.context import current, note_failure
@@ -27,7 +29,6 @@ from .names import checked_name, scoped
 __all__ = ["Barrier"]
 
 _MAX_PARTIES = 60
-"""Every engine takes a commit of twice as many keys, and two more."""
 _ARRIVED = 0
 _encode = msgspec.msgpack.Encoder().encode
 _decode = record_decoder(int, "a barrier")
@@ -64,6 +65,10 @@ class Barrier:
         `Unavailable` when the time is over and the Store does not say whether this party counted.
         """
         here, until = bound(), wait_until(self._wait_s)
+        if self.parties > (most := fitting(here.store, each=2, reserve=2)):
+            raise TooLarge(
+                f"{self!r} is released by one commit, and this engine's have room for {most} parties"
+            )
         kind, name = scoped("barrier", self.name, per_tenant=self.per_tenant)
         node_lease = await here.queues.node_leases.current()
         prefix = f"{here.app}/{kind}/{quoted(name)}/"

@@ -14,6 +14,7 @@ import msgspec
 
 from ...errors import Conflict, CorruptData, InvalidArgument, NotFound
 from ...kernel import read_all
+from ...kernel.commits import fitting
 from ...kernel.names import quoted, unquoted
 from ...ports.store import Check, Commit, Entry, Store
 from .lock_machine import Mode, Queued, holders, read_request
@@ -145,8 +146,10 @@ async def force_release(
         raise NotFound(f"the queue of the {queue} has no request with the token {token}")
     keys = [f"{app}/lock/{kind}/{quoted(name)}/q/{each.id}" for each in chosen]
     checks = tuple(Check(key, each.version) for key, each in zip(keys, chosen, strict=True))
+    size = fitting(store, each=2)
     try:
-        await store.commit(Commit((), tuple(keys), checks))
+        for first in range(0, len(keys), size):
+            await store.commit(Commit((), tuple(keys[first : first + size]), checks[first : first + size]))
     except Conflict as error:
         raise Conflict(f"the {queue} has changed hands just now", hint="look again: coterie locks") from error
     return chosen

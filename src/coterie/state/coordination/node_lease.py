@@ -20,6 +20,7 @@ import msgspec
 
 from ...errors import Conflict, CoterieError, LeaseLost, NotRunning, Outcome, outcome_of
 from ...kernel import StoreLease
+from ...kernel.commits import fitting
 from ...ports.background import Background, wait_at_most
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
@@ -31,8 +32,6 @@ T = TypeVar("T")
 
 _IDLE_RENEWALS = 10
 """After this many renewals in a row with nothing held, the lease is given back."""
-_MAX_KEYS = 100
-"""How many keys one commit names."""
 
 
 class _Member(msgspec.Struct, frozen=True):
@@ -167,8 +166,9 @@ class NodeLease:
         checks = [
             Check(key, member.version) for key, member in self._members.items() if member.version is not None
         ]
-        for first in range(0, len(checks), _MAX_KEYS):
-            part = tuple(checks[first : first + _MAX_KEYS])
+        size = fitting(self._store)
+        for first in range(0, len(checks), size):
+            part = tuple(checks[first : first + size])
             try:
                 await self._store.commit(Commit(checks=part))
             except Conflict:
@@ -180,9 +180,8 @@ class NodeLease:
                         member.on_lost("somebody released it by force")
 
     async def _delete(self) -> None:
-        while self._deleting:
-            keys = tuple(sorted(self._deleting))[:_MAX_KEYS]
-            await self._store.commit(Commit((), keys))
+        while keys := sorted(self._deleting)[: fitting(self._store)]:
+            await self._store.commit(Commit((), tuple(keys)))
             self._deleting.difference_update(keys)
         for key in sorted(self._unconfirmed):
             entry = await self._store.get(key)

@@ -14,6 +14,7 @@ from typing import Literal
 
 from ...errors import Conflict, InvalidArgument, Overloaded
 from ...kernel import Attempts
+from ...kernel.commits import EXECUTION_KEYS, fitting
 from ...kernel.executions import begin_step, recorded, recorded_scan
 from ...kernel.reading import pages
 from ...ports.context import current
@@ -29,8 +30,6 @@ __all__ = ["StrongCounter"]
 _PAGE = 1000
 """Every engine reads so many keys as one snapshot."""
 _COMPACT_EVERY = 32
-_BATCH = 56
-"""Each delta takes a check and a deletion. This leaves room in a commit for a step and a fence."""
 
 
 def _escaped(key: str) -> str:
@@ -98,7 +97,8 @@ class StrongCounter:
         binding, prefix = self._locate(key, "write")
 
         async def change(draft: Draft) -> None:
-            draft.reads.update((each.key, each) for each in await self._snapshot(binding, prefix, _BATCH))
+            deltas = await self._snapshot(binding, prefix, _batch(binding.store))
+            draft.reads.update((each.key, each) for each in deltas)
             draft.deletes.update(draft.reads)
 
         await binding.transact(begin_step(binding.named("delete", prefix)), fence, change)
@@ -149,5 +149,10 @@ class StrongCounter:
             with suppress(Conflict):  # Another process has compacted some of them.
                 await store.commit(Commit((Put(first, total),), tuple(others), checks))
 
-        deltas = (await store.scan(prefix, limit=_PAGE)).entries
-        await asyncio.gather(*(merge(deltas[at : at + _BATCH]) for at in range(0, len(deltas) - 1, _BATCH)))
+        deltas, size = (await store.scan(prefix, limit=_PAGE)).entries, _batch(store)
+        await asyncio.gather(*(merge(deltas[at : at + size]) for at in range(0, len(deltas) - 1, size)))
+
+
+def _batch(store: Store) -> int:
+    """Return how many deltas one commit replaces. Each takes a check and a deletion."""
+    return max(2, fitting(store, each=2, reserve=EXECUTION_KEYS + 4))  # And a new delta, and a fence.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ...errors import AlreadyExists, CoterieError, Outcome, Unavailable
 from ...kernel import Runtime
+from ...kernel.commits import size_of
 from ...kernel.membership import Member, MembershipBlock
 from ...kernel.questions import Question
 from ...kernel.reading import read_all
@@ -89,8 +90,7 @@ class ForeignIndexes:
                 commit = _joined(commit, await self._ask(index, original))
         marked = [index for index in indexes if not index.enforcers]
         markers = _markers(marked, commit, combined=False)
-        size = sum(map(len, (commit.puts, commit.deletes, commit.checks, commit.fences, commit.ranges)))
-        if size + len(markers) > max_keys:
+        if size_of(commit) + len(markers) > max_keys:
             markers = _markers(marked, commit, combined=True)
         return replace(commit, puts=commit.puts + markers)
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from ...errors import Conflict
 from ...kernel import Step
+from ...kernel.commits import EXECUTION_KEYS, fitting
 from ...ports.context import current
 from ...ports.store import ABSENT, Entry, Store
 from .draft import Draft
@@ -20,8 +21,6 @@ from .transactions import Transaction, Transactional, TransactionBinding, no_eff
 
 __all__ = ["GroupMember", "NeedsOwnCommit", "TransactionGroup"]
 
-_STEP_KEYS = 4
-"""Room in the commit for the record of the step, and its checks."""
 _MAX_BYTES = 256 * 1024
 _MAX_CACHE_BYTES = 1024 * 1024
 _ENTRY_BYTES = 200
@@ -92,7 +91,7 @@ class TransactionGroup:
         self._binding = binding
         self._function = function
         self._all = Draft(binding.store)
-        self._max_keys = self._room = binding.store.guarantees.max_commit_keys - _STEP_KEYS
+        self._max_keys = self._room = fitting(binding.store, reserve=EXECUTION_KEYS)
         self._bytes = 0
         self._cached: dict[str, int] = {}
         """How many bytes each entry in the cache takes."""

@@ -20,6 +20,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from ...errors import AlreadyExists, Conflict, CorruptData, InvalidArgument, InvalidConfiguration
 from ...kernel import Runtime, checked_name
+from ...kernel.commits import EXECUTION_KEYS, fitting
 from ...kernel.reading import pages
 from ...ports.codec.encryption import MissingKey
 from ...ports.store import ABSENT, Check, Commit, Entry, Put, Store
@@ -140,7 +141,7 @@ class IndexRecords(IndexKeys):
         self.definition = definition
         self._store = store
         self._entropy = runtime.ports.entropy
-        self._max_removed = _MAX_REMOVED // of
+        self._max_removed = min(_MAX_REMOVED, fitting(store, each=2, reserve=2 * EXECUTION_KEYS)) // of
         self._secrets: dict[str, bytes] = {}
 
     async def token(self, scope: str, term: str) -> str:
@@ -236,4 +237,5 @@ class IndexRecords(IndexKeys):
                 for at in range(0, len(keys), _PAGE):
                     entries = await read_many(self._store, keys[at : at + _PAGE], self._store.get)
                     await self.add(filter(None, entries))
-                await concurrently(clear, [page[at : at + 16] for at in range(0, len(page), 16)])
+                size = min(16, fitting(self._store, each=2))
+                await concurrently(clear, [page[at : at + size] for at in range(0, len(page), size)])

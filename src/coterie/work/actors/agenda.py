@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Container
-from itertools import islice
+from collections.abc import Iterable
 
 __all__ = ["MAX_EXPECTED", "Agenda"]
 
@@ -48,16 +47,30 @@ class Agenda:
         """Note that a scan begins, which passes every reminder to `expect`."""
         self.horizon = math.inf
 
-    def take_due(self, now: float, *, limit: int, but: Container[str]) -> list[str]:
-        """Remove and return the keys of up to `limit` reminders that are due."""
-        ready = (key for key, due in self._expected.items() if due <= now and key not in but)
-        keys = list(islice(ready, limit))
+    def take_due(self, now: float, *, limit: int, but: Iterable[str]) -> list[str]:
+        """Remove and return the keys of up to `limit` reminders that are due, at most one of each actor.
+
+        The actors of the reminders in `but` get none: it would only wait, in the place of another actor's.
+        """
+        busy, keys = set(map(_actor_of, but)), list[str]()
+        for key, due in self._expected.items():
+            if len(keys) < limit and due <= now and (actor := _actor_of(key)) not in busy:
+                busy.add(actor)
+                keys.append(key)
         for key in keys:
             del self._expected[key]
         return keys
+
+    def needs_scan(self, now: float) -> bool:
+        """Return whether reminders may be due that are not in memory, and there is room for them."""
+        return self.horizon <= now and len(self._expected) <= MAX_EXPECTED // 4
 
     def next_after(self, now: float) -> float:
         """Return when the next reminder is due, or the next scan."""
         later = (due for due in (*self._expected.values(), self.horizon) if due > now)
         self._wake_at = min(later, default=math.inf)
         return self._wake_at
+
+
+def _actor_of(key: str) -> str:
+    return key.rpartition("/")[0]

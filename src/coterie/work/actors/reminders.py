@@ -68,7 +68,7 @@ class Reminders:
             for key in self._agenda.take_due(now, limit=_MAX_RUNNING - len(self._running), but=self._running):
                 self._running.add(key)
                 self._resources.spawn(self._attempt(key))
-            if self._agenda.horizon <= now and len(self._running) < _MAX_RUNNING:
+            if self._agenda.needs_scan(now) and len(self._running) < _MAX_RUNNING:
                 await asyncio.sleep(_OUTAGE_S)
                 await self._scan()
                 continue

@@ -105,12 +105,19 @@ def _rising(name: str, group: list[Reserved]) -> Iterator[Broken]:
         )
 
 
+def _is_retry(ran: Ran, before: Ran) -> bool:
+    """Return whether the holder of a tick has tried it again after it had failed."""
+    failed = before.noted.error is not None and before.noted.end < ran.noted.start
+    return failed and (ran.noted.host, ran.token) == (before.noted.host, before.token)
+
+
 def _ticks(notebook: Notebook) -> Iterator[Broken]:
-    first: dict[tuple[str, float, int], Ran] = {}
+    latest: dict[tuple[str, float, int], Ran] = {}
     for ran in notebook.ran:
         name = ran.noted.key or ""
-        other = first.setdefault((name, ran.due, ran.attempt if ran.again else 1), ran)
-        if other is not ran:
+        attempt = name, ran.due, ran.attempt if ran.again else 1
+        other, latest[attempt] = latest.get(attempt), ran
+        if other is not None and not _is_retry(ran, other):
             yield Broken(
                 "schedules",
                 f"{other.noted.host} and {ran.noted.host} both ran {name!r} for the tick {ran.due:.3f}",
