@@ -1,6 +1,6 @@
 """How often the same failing function runs in 20 minutes, as a tick, a step, a handler and a reminder.
 
-Each block has a policy of its own today, and this states them. One policy would give one row four times.
+All four have one policy for failure, so there is one row.
 """
 
 from __future__ import annotations
@@ -104,17 +104,8 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize(
-    ("declare", "runs"),
-    [
-        (as_tick, {ValueError: 1, ConnectionError: 10, Unavailable: 10, Death: 10}),
-        (as_step, {ValueError: 10, ConnectionError: 10, Unavailable: 10, Death: 11}),
-        (as_handler, {ValueError: 5, ConnectionError: 5, Unavailable: 245, Death: NO_LIMIT}),
-        (as_reminder, {ValueError: 13, ConnectionError: 13, Unavailable: 13, Death: NO_LIMIT}),
-    ],
-    ids=["tick", "step", "handler", "reminder"],
-)
-def test_how_often_a_failing_function_runs(
-    declare: Callable[[App, Function], Function], runs: dict[type[Exception], int]
-) -> None:
-    assert {failure: simulate(partial(count, declare, failure), seed=1) for failure in runs} == runs
+@pytest.mark.parametrize("declare", [as_tick, as_step, as_handler, as_reminder])
+def test_how_often_a_failing_function_runs(declare: Callable[[App, Function], Function]) -> None:
+    without_limit = pytest.approx(1200 / 3.75, rel=0.05)  # The pauses grow to between 2.5 and 5 seconds.
+    row = {ValueError: 10, ConnectionError: 10, Unavailable: without_limit, Death: 5}
+    assert {failure: simulate(partial(count, declare, failure), seed=1) for failure in row} == row

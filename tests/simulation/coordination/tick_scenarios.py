@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coterie.engines.memory.store import MemoryStore
+from coterie.kernel.executions import Supervisor
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Commit
@@ -65,7 +66,8 @@ class Site:
         )
 
         async def live() -> None:
-            CURRENT.set(Call(name, Bindings({Coordination: here})))
+            supervisor = Supervisor(self.store, here.clock, here.entropy)
+            CURRENT.set(Call(name, Bindings({Coordination: here, Supervisor: supervisor})))
             await JobRunner(self.job, here, RightClock(), longest_sleep_s=DAY_S).run()
 
         self.nodes[name] = (asyncio.create_task(live()), here)

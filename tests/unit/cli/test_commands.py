@@ -124,6 +124,7 @@ def test_policies_say_where_each_value_comes_from(
     told = [line.split(None, 2) for line in lines]
     assert ["timeout_s", "2", "App(policy=...)"] in told
     assert ["retry.attempts", "7", 'coterie.toml [policy."Shop.buy"]'] in told
+    assert ["retry.base_s", "0.02"] in [row[:2] for row in told]
     (tmp_path / "coterie.toml").write_text(
         "[admission]\nlimit = 7\nqueue.length = 5\n"
         '[admission."Shop.buy"]\nlimit = { highest = 64 }\npriority = 0\n'

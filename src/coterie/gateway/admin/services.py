@@ -176,7 +176,7 @@ def policies_of(
     clients = [(client.service, client.policy) for client in app.tuned if client.policy is not None]
     found = {
         each.target + called: Applied(
-            declared.of(spec, each, client),
+            _with_pauses(declared.of(spec, each, client)),
             each,
             admissions.of_service(spec),
             admissions.of_method(spec, each),
@@ -194,6 +194,12 @@ def policies_of(
         hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(names)) or 'none'}"
         raise InvalidArgument(f"the app {app.name!r} has no service or method {method!r}", hint=hint)
     return found
+
+
+def _with_pauses(found: Sourced[Policy]) -> Sourced[Policy]:
+    """Spell out the pauses that a retry leaves to their defaults, since None would read as `off`."""
+    retry = found.value.retry
+    return Sourced(msgspec.structs.replace(found.value, retry=retry and retry.of_calls()), found.sources)
 
 
 def policy_text(value: Any) -> str:
