@@ -31,10 +31,4 @@ async def pages(store: Store, prefix: str, *, size: int = 200) -> AsyncIterator[
 
 async def read_all(store: Store, prefix: str) -> list[Entry]:
     """Return all entries under `prefix`. More than a thousand need not be of one moment."""
-    entries: list[Entry] = []
-    more = True
-    while more:
-        page = await store.scan(prefix, after=entries[-1].key if entries else "")
-        entries += page.entries
-        more = page.more
-    return entries
+    return [entry async for page in pages(store, prefix, size=1000) for entry in page]

@@ -11,10 +11,10 @@ from typing import Literal
 import msgspec
 
 from ..errors import Conflict, NotFound, PermissionDenied, Unavailable
-from ..kernel import Runtime, read_all
-from ..ports.codec import record_decoder
+from ..kernel import Runtime
+from ..kernel.table import Table
 from ..ports.context import Principal
-from ..ports.store import ABSENT, Check, Commit, Put
+from ..ports.store import ABSENT
 
 __all__ = ["ApiKey", "ApiKeys"]
 
@@ -33,9 +33,6 @@ class ApiKey(msgspec.Struct, frozen=True):
     last_used: float = 0.0
 
 
-_read = record_decoder(ApiKey, "an API key")
-
-
 class ApiKeys:
     """The keys of one kind. A key is `ck_ID_SECRET`. Nothing is cached, so a revocation applies at once."""
 
@@ -45,56 +42,56 @@ class ApiKeys:
         self._ports = runtime.ports
         self._store = runtime.ports.store
         self._kind = kind
-        self._prefix = f"{runtime.app.name}/credential/{_PREFIXES[kind]}/"
+        self._keys = Table(
+            self._store, f"{runtime.app.name}/credential/{_PREFIXES[kind]}/", ApiKey, "an API key"
+        )
         self._format = re.compile(_PREFIXES[kind] + "_([0-9a-f]{16})_[0-9a-f]{64}")
 
     async def create(self, principal: Principal, ttl_s: float) -> str:
         """Return a new key. Nobody can look it up later."""
         id_, now = self._ports.entropy.secret(8).hex(), self._ports.clock.time()
         text = f"{_PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
-        value = msgspec.msgpack.encode(ApiKey(id_, _digest(text), principal, now, now + ttl_s))
+        key = ApiKey(id_, _digest(text), principal, now, now + ttl_s)
         lease = 0 if self._kind == "API key" else await self._store.grant(ttl_s + 60)
-        put = Put(self._prefix + id_, value, lease)
-        await self._store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
+        await self._store.commit(self._keys.put(id_, key, expect=ABSENT, lease=lease))
         return text
 
     async def verify(self, text: str, *, consume: bool = False) -> ApiKey:
         """Return the record of a key, or raise `PermissionDenied`. Only one caller can `consume` a key."""
         unknown = PermissionDenied(f"the {self._kind} is unknown, used up or revoked")
         found = self._format.fullmatch(text)
-        entry = await self._store.get(self._prefix + found[1]) if found else None
-        if entry is None:
+        row = await self._keys.get(found[1]) if found else None
+        if row is None:
             raise unknown
-        key, now, unchanged = _read(entry.value), self._ports.clock.time(), (Check(entry.key, entry.version),)
+        key, now = row.value, self._ports.clock.time()
         if not hmac.compare_digest(key.digest, _digest(text)):
             raise unknown
         if now >= key.expires:
             raise PermissionDenied(f"the {self._kind} has expired")
         if consume:
             try:
-                await self._store.commit(Commit((), (entry.key,), unchanged))
+                await self._store.commit(self._keys.delete(row.key, expect=row.version))
             except Conflict:
                 raise unknown from None
         elif self._kind == "API key" and now - key.last_used > _NOTE_USE_S:
-            used = msgspec.msgpack.encode(msgspec.structs.replace(key, last_used=now))
+            used = msgspec.structs.replace(key, last_used=now)
             with suppress(Conflict, Unavailable):  # The check keeps this from restoring a revoked key.
-                await self._store.commit(Commit((Put(entry.key, used),), (), unchanged))
+                await self._store.commit(self._keys.put(row.key, used, expect=row.version))
         return key
 
     def place(self, key: ApiKey) -> str:
         """Return where the Store keeps a key until it is revoked. This is no secret."""
-        return self._prefix + key.id
+        return self._keys.prefix + key.id
 
     async def all(self) -> list[ApiKey]:
         """Return the keys that are not revoked, the oldest first."""
-        entries = await read_all(self._store, self._prefix)
-        return sorted((_read(entry.value) for entry in entries), key=lambda key: key.created)
+        return sorted((await self._keys.all()).values(), key=lambda key: key.created)
 
     async def revoke(self, id_: str) -> None:
         """Delete a key, or raise `NotFound`."""
-        if await self._store.get(self._prefix + id_) is None:
+        if await self._store.get(self._keys.prefix + id_) is None:
             raise NotFound(f"there is no {self._kind} with this id", hint="`coterie api-keys` lists them")
-        await self._store.commit(Commit((), (self._prefix + id_,)))
+        await self._store.commit(self._keys.delete(id_))
 
 
 def _digest(text: str) -> bytes:

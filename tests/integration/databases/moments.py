@@ -9,12 +9,12 @@ from typing import Any, Literal
 from money import ALL, Accounts, app, bank, purse, save, vault
 
 from coterie import CoterieError, Outcome, Unavailable
-from coterie.kernel import read_all
 from coterie.kernel.membership import MembershipBlock
+from coterie.kernel.table import Table
 from coterie.node import Node
 from coterie.ports import Store
 from coterie.ports.store import Commit
-from coterie.state.strong.two_phase import prefix_of, read_transaction
+from coterie.state.strong.two_phase import GlobalTransaction, prefix_of
 from coterie.testing import Cluster
 
 Fault = Literal["dies", "stands still", "gets no answer", "is cut off"]
@@ -121,8 +121,8 @@ class WatchedCluster(Cluster):
     async def taken_over(self) -> bool:
         """Return whether the second node has done what it can about each transaction."""
         told = True
-        for entry in await read_all(self.store, prefix_of(app.name)):
-            record, id_ = read_transaction(entry.value), entry.key.rpartition("/")[2]
+        records = Table(self.store, prefix_of(app.name), GlobalTransaction, "a transaction")
+        for id_, record in (await records.all()).items():
             told = told and self._told >= {f"{id_}/{database}" for database in record.branches}
         return told
 

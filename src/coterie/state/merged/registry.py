@@ -10,15 +10,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from ...errors import CoterieError
-from ...kernel import Runtime, read_all
-from ...ports.codec import ENCODER, record_decoder
-from ...ports.store import Commit, Put
+from ...kernel import Runtime
+from ...kernel.table import Table
 from .roster import Replica, ReplicaState, Roster, claims_of, logs_of
 
 __all__ = ["Registry"]
 
 _TIMEOUT_S = 2.0
-_read = record_decoder(Replica, "the name of a replica")
 
 
 class Registry:
@@ -27,7 +25,8 @@ class Registry:
     def __init__(self, runtime: Runtime, roster: Roster, layouts: Mapping[str, int]) -> None:
         self.earlier: list[Replica] | None = None
         """The others that were listed once this replica was. None until the Store has answered."""
-        self._store, self._prefix = runtime.ports.store, f"{runtime.app.name}/replica/"
+        self._store = runtime.ports.store
+        self._names = Table(self._store, f"{runtime.app.name}/replica/", Replica, "the name of a replica")
         self._roster = roster
         claims = claims_of(log for name, n in layouts.items() if n > 0 for log in logs_of(name, n))
         self._me = Replica(roster.me, "", "", "", dict(layouts), state=ReplicaState.AWAY, claims=claims)
@@ -42,14 +41,14 @@ class Registry:
         with suppress(CoterieError, TimeoutError):  # A replica works without the Store.
             async with asyncio.timeout(_TIMEOUT_S):
                 if me not in (listed := await self.read()):
-                    await self._store.commit(Commit((Put(self._prefix + me.name, ENCODER.encode(me)),)))
+                    await self._store.commit(self._names.put(me.name, me))
                     listed = await self.read()  # Of two nodes that start at once, one must see the other.
                 if self.earlier is None:
                     self.earlier = [each for each in listed if each.name != me.name]
                 for name in sorted(forgotten.intersection(each.name for each in listed)):
-                    await self._store.commit(Commit((), (self._prefix + name,)))
+                    await self._store.commit(self._names.delete(name))
                 self._revision = revision
 
     async def read(self) -> list[Replica]:
         """Return all records. Raises `Unavailable`."""
-        return [_read(entry.value) for entry in await read_all(self._store, self._prefix)]
+        return list((await self._names.all()).values())

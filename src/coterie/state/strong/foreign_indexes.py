@@ -18,8 +18,7 @@ from ...kernel import Runtime
 from ...kernel.commits import size_of
 from ...kernel.membership import Member, MembershipBlock
 from ...kernel.questions import Question
-from ...kernel.reading import read_all
-from ...ports.codec import record_decoder
+from ...kernel.table import Table
 from ...ports.store import Commit, Put
 from .fencing import unapplied
 from .index_records import IndexKeys
@@ -32,7 +31,6 @@ CLAIM_TERMS = Question[tuple[str, Commit], Commit | str]("claim_terms")
 """The question to a node that declares a unique index. `IndexBinding.amendment` answers it."""
 _MAX_ASKED = 3
 _ASK_S = 2.0
-_decode_member = record_decoder(Member, "a member")
 
 
 class _Foreign(NamedTuple):
@@ -66,8 +64,8 @@ class ForeignIndexes:
         ]
         members = seen = self._membership.members
         if not set(paths).issubset(runtime.indexes):  # After a pause, the local view may be out of date.
-            entries = await unapplied(read_all(runtime.ports.store, f"{runtime.app.name}/member/"))
-            members = [_decode_member(each.value) for each in entries]
+            table = Table(runtime.ports.store, f"{runtime.app.name}/member/", Member, "a member")
+            members = (await unapplied(table.all())).values()
         found = list[_Foreign]()
         for path in paths:
             enforcers = [m.address for m in members if m.address and path + UNIQUE in m.indexes]

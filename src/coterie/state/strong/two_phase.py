@@ -36,14 +36,15 @@ from ...errors import (
     outcome_of,
 )
 from ...kernel import Runtime, checked_name, read_all
+from ...kernel.commits import joined
 from ...kernel.membership import MembershipBlock
+from ...kernel.table import Table
 from ...ports import Participant
 from ...ports.background import Background, wait_at_most
-from ...ports.codec import record_decoder
 from ...ports.participant import Branch
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
 
-__all__ = ["Coordinator", "Database", "Decision", "GlobalTransaction", "prefix_of", "read_transaction"]
+__all__ = ["Coordinator", "Database", "Decision", "GlobalTransaction", "prefix_of"]
 
 _log = logging.getLogger("coterie.state")
 
@@ -98,11 +99,6 @@ class Decision(msgspec.Struct, frozen=True):
 Write: TypeAlias = Callable[[Decision | None], Awaitable[object]]
 """Makes the app's own commit, which decides a transaction; None if there is nothing to decide."""
 
-_encode = msgspec.msgpack.Encoder().encode
-read_transaction: Callable[[bytes], GlobalTransaction] = record_decoder(
-    GlobalTransaction, "a transaction over several databases"
-)
-
 
 def prefix_of(app: str) -> str:
     """Return what the keys of the records begin with."""
@@ -115,7 +111,12 @@ class Coordinator:
     def __init__(self, runtime: Runtime, participants: Mapping[str, Participant]) -> None:
         self._runtime = runtime
         self._store = runtime.ports.store
-        self._prefix = prefix_of(runtime.app.name)
+        self._records = Table(
+            self._store,
+            prefix_of(runtime.app.name),
+            GlobalTransaction,
+            "a transaction over several databases",
+        )
         self._names = f"coterie/{runtime.app.name}/"
         self._participants = participants
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=_POLL_S)
@@ -181,16 +182,17 @@ class Coordinator:
         write: Write,
     ) -> None:
         """Let all databases prepare, and commit to the Store. If that fails, roll all of them back."""
-        key, decided = self._prefix + id_, msgspec.structs.replace(record, commit=True)
         try:
-            checks = (Check(key, ABSENT), *unchanged.checks)  # Who has lost a race already need not prepare.
-            begin = msgspec.structs.replace(unchanged, puts=(Put(key, _encode(record)),), checks=checks)
-            version = await self._store.commit(begin)
+            # Who has lost a race already need not prepare.
+            version = await self._store.commit(
+                joined(self._records.put(id_, record, expect=ABSENT), unchanged)
+            )
             preparing = (branches[each].prepare(self._name(id_, each)) for each in record.branches)
             for failure in await asyncio.gather(*preparing, return_exceptions=True):
                 if failure is not None:
                     raise failure
-            await write(Decision(id_, Put(key, _encode(decided)), Check(key, version)))
+            decided = self._records.put(id_, msgspec.structs.replace(record, commit=True), expect=version)
+            await write(Decision(id_, decided.puts[0], decided.checks[0]))
         except Exception as error:
             try:
                 committed = await self._end(id_)
@@ -230,19 +232,15 @@ class Coordinator:
 
     async def conclude(self, global_id: str) -> bool | None:
         """See `GlobalTransactions`."""
-        key = self._prefix + global_id
         while True:
-            entry = await self._store.get(key)
-            if entry is None:
+            if (row := await self._records.get(global_id)) is None:
                 return None
-            record = read_transaction(entry.value)
+            record = row.value
             if record.commit is not None:
                 break
-            refused = _encode(msgspec.structs.replace(record, commit=False))
-            try:
-                await self._store.commit(Commit((Put(key, refused),), (), (Check(key, entry.version),)))
-            except Conflict:
-                continue
+            refused = msgspec.structs.replace(record, commit=False)
+            with suppress(Conflict):
+                await self._store.commit(self._records.put(global_id, refused, expect=row.version))
         if not record.error:
             ends = (
                 self._participant(database).end(self._name(global_id, database), number, commit=record.commit)
@@ -250,13 +248,11 @@ class Coordinator:
             )
             ended = dict(zip(record.branches, await asyncio.gather(*ends), strict=True))
             if set(ended.values()) == {record.commit}:
-                await self._store.commit(Commit((), (key,)))
+                await self._store.commit(self._records.delete(global_id))
                 return record.commit
             record = msgspec.structs.replace(record, error=_complaint(record, ended))
             with suppress(Conflict):  # Somebody else has found the same.
-                await self._store.commit(
-                    Commit((Put(key, _encode(record)),), (), (Check(key, entry.version),))
-                )
+                await self._store.commit(self._records.put(global_id, record, expect=row.version))
             _log.error("the transaction %s of %s: %s", global_id, record.name, record.error)
         raise HeuristicOutcome(
             f"the transaction {global_id} of {record.name}: {record.error}",
@@ -271,8 +267,7 @@ class Coordinator:
 
     async def records(self) -> dict[str, GlobalTransaction]:
         """Return the transactions that have not ended everywhere, by their ids."""
-        entries = await read_all(self._store, self._prefix)
-        return {entry.key[len(self._prefix) :]: read_transaction(entry.value) for entry in entries}
+        return await self._records.all()
 
     async def unknown(self) -> list[tuple[str, str]]:
         """Return what is prepared in other databases without a record, by database and name.
@@ -293,15 +288,13 @@ class Coordinator:
 
     async def forget(self, global_id: str) -> None:
         """Delete the record of a transaction that somebody has repaired by hand."""
-        key = self._prefix + global_id
-        entry = await self._store.get(key)
-        if entry is None:
+        if (row := await self._records.get(global_id)) is None:
             raise NotFound(f"there is no transaction {global_id} in doubt")
-        if not read_transaction(entry.value).error:
+        if not row.value.error:
             raise Conflict(
                 f"the transaction {global_id} ends by itself", hint="as soon as all databases answer"
             )
-        await self._store.commit(Commit((), (key,)))
+        await self._store.commit(self._records.delete(global_id))
 
     # What a node does by itself.
 
@@ -318,16 +311,16 @@ class Coordinator:
     async def _recover(self) -> NoReturn:
         while True:
             self._woken.clear()
-            entries = await read_all(self._store, self._prefix)
+            entries = await read_all(self._store, self._records.prefix)
             self.in_doubt = len(entries)
             await asyncio.gather(*(self._take(entry) for entry in entries))
             await wait_at_most(self._woken, _POLL_S)
 
     async def _take(self, entry: Entry) -> None:
         """End a transaction if nobody works on it."""
-        id_ = entry.key[len(self._prefix) :]
+        id_ = entry.key[len(self._records.prefix) :]
         try:
-            record = read_transaction(entry.value)
+            record = self._records.row(entry).value
             if record.error or id_ in self._active or not await self._is_left(record):
                 return
             committed = await self.conclude(id_)

@@ -16,18 +16,19 @@ from typing import Any
 import msgspec
 
 from ...errors import Conflict, CoterieError, InvalidArgument, InvalidConfiguration, LeaseLost, Unavailable
-from ...kernel import Attempts, Startable, follow
+from ...kernel import Startable, follow
 from ...kernel.clock import ClusterClock
 from ...kernel.commits import erase
 from ...kernel.executions import Again, Execution, Failed, Journal, RetryPolicy, Supervisor, is_outage
 from ...kernel.names import quoted
 from ...kernel.sessions.session import Sessions
+from ...kernel.table import Table
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import Span, entered
 from ...ports.annotations import signature_of
 from ...ports.background import Background, cancel_and_wait, wait_at_most
 from ...ports.context import CURRENT, Call, current
-from ...ports.store import ABSENT, Batch, Check, Commit, Put, version_of
+from ...ports.store import ABSENT, Batch, Check, Commit, Put
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
 from ...state.coordination.names import checked_name
@@ -119,8 +120,8 @@ class Job:
 
     async def history(self) -> list[Run]:
         """Return how the latest ticks ended, the newest last."""
-        entry = await bound().store.get(f"{self.prefix(bound())}record")
-        return [] if entry is None else list(read_record(entry.value).runs)
+        row = await self._table().get("record")
+        return [] if row is None else list(row.value.runs)
 
     async def pause(self) -> None:
         """Begin no further tick, on any node, until `resume`. Runs under way continue."""
@@ -152,19 +153,13 @@ class Job:
         await self._change(switch)
 
     async def _change(self, change: Callable[[ScheduleRecord, float], ScheduleRecord]) -> None:
-        here = bound()
-        key = f"{self.prefix(here)}record"
-        async for _ in Attempts(here.entropy):
-            entry, now = await here.store.get(key), await current().bindings[ClusterClock].after(0)
-            record = change(ScheduleRecord(tick=now) if entry is None else read_record(entry.value), now)
-            try:
-                await here.store.commit(
-                    Commit((Put(key, _encode(record)),), (), (Check(key, version_of(entry)),))
-                )
-            except Conflict:
-                continue
-            return
-        raise Conflict(f"the schedule {self.name!r} changed during each attempt to update it")
+        now = await current().bindings[ClusterClock].after(0)
+        await self._table().update(
+            "record", lambda record: change(record or ScheduleRecord(tick=now), now), bound().entropy
+        )
+
+    def _table(self) -> Table[ScheduleRecord]:
+        return Table(bound().store, self.prefix(bound()), ScheduleRecord, "a schedule")
 
     async def backfill(self, since: datetime, until: datetime) -> int:
         """Start the runs of a workflow for the ticks from `since` to before `until` that have none.
