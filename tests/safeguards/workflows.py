@@ -13,7 +13,7 @@ from coterie.work.workflows import Runner, ownership, payloads, runner, workload
 from coterie.work.workflows.keys import Keys
 from coterie.work.workflows.ownership import OwnedRun
 from coterie.work.workflows.places import Places
-from coterie.work.workflows.player import Player
+from coterie.work.workflows.playback import Playback
 from coterie.work.workflows.run import Run
 from coterie.work.workflows.waits import Waits
 
@@ -43,8 +43,8 @@ def never_interrupt(patch: pytest.MonkeyPatch) -> None:
 @safeguard("workflows: undoing backwards")
 def undo_forwards(patch: pytest.MonkeyPatch) -> None:
     """What was done first is undone first."""
-    to_undo = Player.to_undo
-    patch.setattr(Player, "to_undo", lambda player: to_undo(player)[::-1])
+    to_undo = Playback.to_undo
+    patch.setattr(Playback, "to_undo", lambda playback: to_undo(playback)[::-1])
 
 
 @safeguard("workflows: check of the mailbox")

@@ -23,6 +23,7 @@ _LOOKS = {
     "done": ("█", "#", "green"),
     "undone": ("▓", "<", "yellow"),
     "failed": ("▒", "x", "red"),
+    "cancelled": ("▒", "x", "yellow"),
     "waited": ("░", ".", "blue"),
     "in progress": ("█", ">", "cyan"),
     "waits": ("░", ".", "cyan"),

@@ -29,7 +29,7 @@ _PACKED = "$msgpack"
 
 
 class RecordedError(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The error that a step has ended with."""
+    """The error that a step or a run has ended with."""
 
     code: str
     message: str
@@ -48,6 +48,11 @@ class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Their digest, in hexadecimal digits."""
     result: Any = msgspec.UNSET
     error: RecordedError | None = None
+    number: int = 0
+    """The body got the records in the order of their numbers."""
+    interrupted: bool = False
+    until: float = 0.0
+    """When a wait times out, if it has not ended yet."""
 
 
 class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -60,6 +65,8 @@ class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     patches: tuple[str, ...] = ()
     arguments: Any
     steps: tuple[RecordedStep, ...]
+    error: RecordedError | None = None
+    """Why it is being undone, or was."""
 
 
 class RecordedRuns(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,20 +94,31 @@ async def record_run(runs: Runs, path: str) -> RecordedRun:
         patches=head.patches,
         arguments=_readable(seal(head.arguments)),
         steps=tuple(_step(position, record, seal(record.result)) for position, record in records.items()),
+        error=_error(head.cause),
     )
 
 
 def _step(position: str, record: StepRecord, result: bytes) -> RecordedStep:
     detail = read_detail(record.detail)
-    error = None if detail.cause is None else RecordedError(**msgspec.structs.asdict(detail.cause))
     return RecordedStep(
         position=position,
         name=record.name,
         at=detail.at,
         arguments=detail.arguments.hex(),
         result=_readable(result) if result else msgspec.UNSET,
-        error=error,
+        error=_error(detail.cause),
+        number=detail.number,
+        interrupted=detail.interrupted,
+        until=detail.until,
     )
+
+
+def _error(cause: Cause | None) -> RecordedError | None:
+    return None if cause is None else RecordedError(**msgspec.structs.asdict(cause))
+
+
+def _cause(error: RecordedError | None) -> Cause | None:
+    return None if error is None else Cause(**msgspec.structs.asdict(error))
 
 
 def _readable(encoded: bytes) -> Any:
@@ -154,7 +172,10 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                 Detail(
                     step.at,
                     bytes.fromhex(step.arguments),
-                    None if step.error is None else Cause(**msgspec.structs.asdict(step.error)),
+                    _cause(step.error),
+                    number=step.number,
+                    interrupted=step.interrupted,
+                    until=step.until,
                 )
             ),
         )
@@ -169,8 +190,9 @@ async def replay_run(app: App, run: RecordedRun) -> str:
         created=run.began,
         began=run.began,
         patches=run.patches,
+        cause=_cause(run.error),
     )
-    return (await replay(app.workflows, app.errors, head, records, seals)).problem
+    return replay(app.workflows, app.errors, head, records, seals).problem
 
 
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:

@@ -40,7 +40,7 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
         "000002.0000.000001": record("book flight", 4, 4),
         "000002.0000.000002": record("book seat", 10, 2, attempts=3),
         "000002.0001.000001": call("signal guests", 6, b"\x02"),
-        "000003": call("sleep", 10, encode(BEGAN + 20)),
+        "000003": StepRecord("sleep", b"", encode(Detail(BEGAN + 20, took_s=10))),
         "000004": record("charge", 30, 10, result=b"", cause=declined),
         "000004-undo": record("undo charge", 35, 5),
     }

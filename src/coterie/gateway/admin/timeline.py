@@ -22,7 +22,7 @@ class Step(msgspec.Struct, kw_only=True):
     """3, or 4.0.1 for the first step in the first branch of a `gather`."""
     step: str
     state: str
-    """`done`, `undone`, `failed`, `waited`, `in progress`, `waits` or `next`."""
+    """`done`, `undone`, `failed`, `cancelled`, `waited`, `in progress`, `waits` or `next`."""
     began: float | None = None
     took_s: float | None = None
     attempts: int = 1
@@ -88,9 +88,12 @@ def _recorded(position: str, record: StepRecord, before: float, now: float) -> S
     detail = read_detail(record.detail)
     step = Step(number=number_of(position), step=record.name, state="done", attempts=detail.attempts)
     step.began, step.took_s = detail.at - detail.took_s, detail.took_s
-    if record.name == "sleep" and not detail.arguments:
-        until = msgspec.msgpack.decode(record.result, type=float)
-        step.state, step.took_s = "waited" if until <= now else "waits", min(until, now) - detail.at
+    if detail.until:
+        step.state, step.took_s = "waits", max(0.0, min(detail.until, now) - detail.at)
+    elif detail.interrupted:
+        step.state, step.began, step.took_s = "cancelled", before, max(0.0, detail.at - before)
+    elif record.name == "sleep" and not detail.arguments:
+        step.state = "waited"
     elif record.name.startswith("signal ") and not detail.arguments:
         step.state, step.began, step.took_s = "waited", before, max(0.0, detail.at - before)
         step.error = None if record.result else "no signal came in time"

@@ -160,7 +160,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     runs, app = runs_of(runtime), runtime.block(ServiceBlock).app
     head, records = await read_run(runs, run)
     now = runs.clock.time()
-    replayed = await replay(app.declared(Workflow), app.errors, head, records, runs.payloads(run), now=now)
+    replayed = replay(app.declared(Workflow), app.errors, head, records, runs.payloads(run))
     note = (await notes_of(runs, [head]))[head.path]
     story, choices = _story(head, note, replayed, now)
     return RunDetail(

@@ -12,7 +12,7 @@ from .runner import Runner
 from .runs import Runs
 from .signals import Signal
 from .status import RunStatus
-from .steps import gather, now, patched, sleep, step, step_key, wait_for
+from .steps import first, gather, now, patched, sleep, step, step_key, wait_for
 from .updates import Request, Update
 from .workflow import Handle, Starter, Workflow
 
@@ -31,6 +31,7 @@ __all__ = [
     "Update",
     "Workflow",
     "WorkflowBlock",
+    "first",
     "gather",
     "now",
     "patched",

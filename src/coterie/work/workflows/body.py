@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context
 from typing import Any
+
+import msgspec
 
 from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
-from .steps import Awaited, Body, Coro
+from .steps import Asked, Body, Coro
 
-__all__ = ["PlayedBody", "Returned", "Stuck"]
+__all__ = ["Ended", "PlayedBody", "Stuck"]
 
 _STUBBORN = 100
 """How often a body is closed that awaits something in a `finally`."""
@@ -24,13 +27,11 @@ class Stuck(BaseException):
     """
 
 
-class Returned:
-    """The body has returned `value`."""
+class Ended(msgspec.Struct, frozen=True):
+    """A body has returned `value`, or raised `error`."""
 
-    __slots__ = ("value",)
-
-    def __init__(self, value: Any) -> None:
-        self.value: Any = value
+    value: Any = None
+    error: BaseException | None = None
 
 
 class _NoHandles(Bindings):
@@ -44,49 +45,55 @@ class _NoHandles(Bindings):
 
 
 class PlayedBody:
-    """The coroutine of a run, or of a branch of it, in a context of its own."""
+    """The coroutine of a run, or of a branch of it. It takes `context` for its own."""
 
-    def __init__(self, node: str, coroutine: Coro[Any], calls: Body, *, unsure: bool) -> None:
-        self.unsure: bool = unsure
-        """Whether an earlier owner may have begun the first step that has no record."""
-        self._coroutine: Any = coroutine
+    def __init__(self, node: str, coroutine: Coro[Any], calls: Body, context: Context) -> None:
         self.calls: Body = calls
-        self._thrown: list[BaseException] = []
-        self._context = copy_context()
-        self._context.run(CURRENT.set, Call(node, _NoHandles(), execution=self.calls))
+        self._node = node
+        self._coroutine: Any = coroutine
+        self._context = context
+        self._has_begun = False
+        context.run(CURRENT.set, Call(node, _NoHandles(), execution=calls))
 
-    def resume(self, value: Any, error: BaseException | None) -> Awaited | Returned:
-        """Give the body the result of what it awaits, and return what it awaits next.
+    def resume(self, value: Any, error: BaseException | None) -> Asked | Ended:
+        """Give the body the result of what it awaits, and return what it awaits next, or how it has ended."""
+        answer, self._has_begun = (value, error) if self._has_begun else None, True
+        try:
+            asked = self._context.run(self._coroutine.send, answer)
+        except StopIteration as stop:
+            return Ended(stop.value)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as left:  # noqa: BLE001 - even `sys.exit()`: nobody has asked the node to end
+            return Ended(error=left)
+        if not isinstance(asked, Asked):
+            frame = self._coroutine.cr_frame
+            where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            return Ended(
+                error=Stuck(
+                    f"the body awaits something at {where} that cannot be replayed: do it in a step, "
+                    "or use coterie's own `sleep`, `gather` and `first`"
+                )
+            )
+        asked.call.body.pending.pop(asked.call.position, None)
+        return asked
 
-        Raises what leaves the body, and `Stuck` if it awaits something else.
+    def next_branch(self, position: str, number: int, rest: Iterator[Any]) -> PlayedBody | Ended | None:
+        """Return a branch of the call at `position`, or the error of `rest`, or None if that has no more.
+
+        `rest` may be a generator that calls `step`, so it runs as a part of this body.
         """
         try:
-            if error is None:
-                call = self._context.run(self._coroutine.send, value)
-            else:
-                self._thrown.append(error)
-                call = self._context.run(self._coroutine.throw, error)
-        except StopIteration as stop:
-            if self.calls.pending:
-                forgotten = ", ".join(map(repr, self.calls.pending.values()))
-                raise Stuck(f"the body called {forgotten} without awaiting it") from None
-            return Returned(stop.value)
-        except (Exception, Stuck, KeyboardInterrupt):
+            coroutine = self._context.run(next, rest)
+        except StopIteration:
+            return None
+        except KeyboardInterrupt:
             raise
-        except BaseException as left:  # Nobody has asked the node to end.
-            raise Stuck(f"the body raised {type(left).__name__}: {left}") from left
-        if not isinstance(call, Awaited):
-            frame = self._coroutine.cr_frame
-            raise Stuck(
-                f"the body awaits something at {frame.f_code.co_filename}:{frame.f_lineno} that cannot be "
-                "replayed: do it in a step, or use coterie's own `sleep` and `gather`"
-            )
-        call.body.pending.pop(call.position, None)
-        return call
-
-    def is_failure_of_step(self, error: BaseException) -> bool:
-        """Return whether `error`, which the body raised, came from one of its steps."""
-        return any(error is thrown for thrown in self._thrown)
+        except BaseException as left:  # noqa: BLE001 - as in `resume`
+            return Ended(error=left)
+        if not hasattr(coroutine, "send"):
+            return Ended(error=Stuck(f"a branch must be a step or a coroutine, not {coroutine!r:.100}"))
+        return PlayedBody(self._node, coroutine, self.calls.branch(position, number), self._context.copy())
 
     def close(self) -> None:
         """End the body. Its `finally` blocks run, but cannot await anything."""
@@ -94,3 +101,5 @@ class PlayedBody:
             with suppress(Exception, Stuck):  # A `finally` may miss the result that the body waits for.
                 self._context.run(self._coroutine.close)
                 return
+        # It catches everything. If it were collected elsewhere, `step` would raise, and it might never stop.
+        self._context.run(setattr, self, "_coroutine", None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Collection
+from contextvars import copy_context
 from typing import Any, Generic, ParamSpec, TypeVar, get_type_hints
 
 import msgspec
@@ -13,9 +14,10 @@ from ...kernel import checked_function, checked_name
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, EncryptionKeys, Find, codec_for, field_finder, result_codec
 from ...ports.ranges import Range
-from .body import Stuck
+from .body import PlayedBody, Stuck
 from .queues import Queue
-from .steps import Coro
+from .records import Head
+from .steps import Body, Coro
 
 __all__ = ["WorkflowDefinition"]
 
@@ -63,10 +65,12 @@ class WorkflowDefinition(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<workflow {self.name}>"
 
-    def call(self, arguments: bytes) -> Coro[R]:
-        """Return the coroutine of the body; raise `InvalidArgument` if this version has other parameters."""
+    def body(self, node: str, head: Head, arguments: bytes, answers: dict[str, bytes]) -> PlayedBody:
+        """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
         given = self.arguments.decode(arguments)
-        return self._function(**{name: getattr(given, name) for name in self._signature.parameters})  # type: ignore[call-arg]
+        coroutine = self._function(**{name: getattr(given, name) for name in self._signature.parameters})  # type: ignore[call-arg]
+        patches = {name: name in head.patches for name in self.patches}
+        return PlayedBody(node, coroutine, Body(patches, head.began, set(), answers), copy_context())
 
     def check(self, arguments: bytes, patches: Collection[str] = ()) -> None:
         """Raise `InvalidArgument` if this version lacks one of the parameters, or a field inside of one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, suppress
 
@@ -195,8 +196,14 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
             f"the run {path} has {len(found) or 'no'} steps {step!r}",
             hint=f"name one by its number: {there or 'it has done none'}",
         )
-    before = [(position, record) for position, record in records.items() if position[:6] < found[0]]
-    if undone := [record.name for position, record in before if position.endswith(UNDO)]:
+    details = {position: read_detail(record.detail) for position, record in records.items()}
+    before = [each for each in records.items() if each[0][:6] < found[0] and not details[each[0]].until]
+    fork_at = details[found[0]].number or math.inf  # What `first` has undone before that is part of the past.
+    if undone := [
+        record.name
+        for position, record in before
+        if position.endswith(UNDO) and details[position].number > fork_at
+    ]:
         raise Conflict(
             f"the run {path} has undone a step before {step!r}: {undone[0]}",
             hint="retry it from the beginning",
@@ -230,7 +237,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     prefix = runs.keys.journal(to, 0)
     puts = []
     for position, record in before:
-        detail = msgspec.structs.replace(read_detail(record.detail), copied=True)
+        detail = msgspec.structs.replace(details[position], copied=True)
         copy = StepRecord(record.name, await payloads.keep(record.result), encode(detail))
         puts.append(Put(f"{prefix}{position}", encode(copy)))
     unchanged = (Check(runs.keys.head(to), version),)

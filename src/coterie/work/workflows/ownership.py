@@ -28,7 +28,7 @@ from .payloads import MAX_BYTES, Payloads, pieces_of
 from .player import Lost
 from .records import SEEN, Head, encode, past_records, read_answers, read_signals
 from .runs import Runs
-from .steps import SleepCall, StepCall, WaitCall
+from .steps import Recorded
 
 __all__ = ["OwnedRun", "stale_pieces"]
 
@@ -68,7 +68,7 @@ class OwnedRun:
         """The causal context to store with the run."""
         return self.head.seen if self.session is None else self.session.save()
 
-    def key_of(self, call: StepCall | SleepCall | WaitCall) -> str:
+    def key_of(self, call: Recorded) -> str:
         """Return the key of a call's record."""
         return self.journal.prefix + call.position
 

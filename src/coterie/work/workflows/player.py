@@ -1,31 +1,20 @@
-"""`Player`: replays the body of a workflow from its journal, and checks that the two match."""
+"""`Player`: executes the calls of a body that have no record yet, and gives it the records in `Order`."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Any, NoReturn
+from functools import partial
+from typing import NoReturn
 
-from ...calls.services import ErrorRegistry
-from ...errors import InvalidArgument, Outcome
 from ...kernel import StepRecord
-from ...ports.codec import Codec
-from .body import PlayedBody, Returned, Stuck
-from .payloads import Seals
-from .records import UNDO, Head, number_of, read_detail
-from .steps import ContinueCall, Coro, GatherCall, SleepCall, StepCall, WaitCall
+from ...ports.background import cancel_and_wait
+from .body import Ended
+from .order import Order
+from .playback import Playback
+from .records import read_detail
+from .steps import Coro, Recorded
 
-__all__ = [
-    "Continued",
-    "JournalOver",
-    "Left",
-    "Lost",
-    "Player",
-]
-
-
-_enter_task = asyncio.tasks._enter_task  # noqa: SLF001 - documented in "Extending asyncio"
-_leave_task = asyncio.tasks._leave_task  # noqa: SLF001
+__all__ = ["Left", "Lost", "Player"]
 
 
 class Lost(Exception):
@@ -36,221 +25,117 @@ class Left(Exception):
     """The run continues later, or on another node."""
 
 
-class JournalOver(Exception):
-    """The journal ends here, and nothing new is to be done."""
-
-
-class Continued(Exception):
-    """The body has called `continue_as_new`."""
-
-    def __init__(self, call: ContinueCall) -> None:
-        super().__init__()
-        self.call: ContinueCall = call
-
-
 class Player:
-    """Feeds a body the recorded results of its calls. A subclass executes the calls without a record.
+    """Plays a body from where its records end. A subclass says how to execute and to interrupt a call."""
 
-    If `undoing`, the replay only serves to find the steps to undo, and stops where the journal ends.
-    """
-
-    def __init__(
-        self, node: str, errors: ErrorRegistry, head: Head, seals: Seals, *, undoing: bool = False
-    ) -> None:
-        self.head: Head = head
-        self.done: list[StepCall] = []
-        """The steps to undo so far."""
-        self.past_pivot: bool = False
-        """Whether a pivot has succeeded."""
-        self.gathers: int = 0
-        """How many calls of `gather` are in progress."""
+    def __init__(self) -> None:
+        self.order: Order = Order()
         self.branches: int = 1
-        """How many branches of the body are running side by side."""
-        self.halted: bool = False
+        """How many calls the body waits for."""
+        self._tasks: dict[str, asyncio.Task[StepRecord]] = {}
+        """What will return the record of each open call, by position."""
+        self._interrupted: dict[str, asyncio.Task[StepRecord] | None] = {}
+        """The open calls that are being interrupted, each with the task that it had before."""
+        self._halts: list[BaseException] = []
+
+    @property
+    def halted(self) -> bool:
         """Whether a branch has found that the run cannot continue here."""
-        self._node = node
-        self._errors = errors
-        self._seals = seals
-        self._undoing = undoing
-        self._unplayed: dict[str, StepRecord] = {}
+        return bool(self._halts)
 
-    def load(self, records: Iterable[tuple[str, StepRecord]]) -> None:
-        """Set the records to replay, with their positions."""
-        self._unplayed = {position: record for position, record in records if not position.endswith(UNDO)}
-
-    def act(
-        self, call: StepCall | SleepCall | WaitCall, record: StepRecord | None, *, unsure: bool
-    ) -> Coro[StepRecord]:
-        """Execute a call and return its record. A sleep that already has a record may not be over yet."""
+    def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
+        """Execute a call and return its record. If `unsure`, an earlier owner may have begun it."""
         raise NotImplementedError
 
-    async def interrupted(self, call: StepCall) -> None:
-        """Clean up after a step that may have started, and will not finish."""
+    def interrupt(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
+        """Record that a call was interrupted, and return its record. If `unsure`, it may have begun."""
+        raise NotImplementedError
 
-    def to_undo(self) -> list[StepCall]:
-        """Return the steps to undo, the last one first."""
-        return sorted(self.done, key=lambda call: call.position, reverse=True)
+    async def take_turn(self, call: Recorded) -> None:
+        """Wait until the body has got all earlier records. Then nothing can interrupt the call any more."""
+        self.order.number(call.position)
+        while self.order.next != call.position:
+            if self.halted:
+                raise Left
+            await self.order.changed()
 
-    def check_replayed(self) -> None:
-        """Raise `Stuck` if the body has skipped a recorded step: nothing could ever undo that step."""
-        if self._unplayed:
-            position = min(self._unplayed)
-            name = self._unplayed[position].name
-            raise self._diverged(
-                f"step {number_of(position)}, {name!r}, is recorded, but the body skips it now"
-            )
-
-    def _diverged(self, how: str) -> Stuck:
-        return Stuck(
-            f"{how}. If the code of {self.head.title} has changed, restore it and declare the new code with "
-            f"version={self.head.version + 1}. Otherwise move clocks, random numbers and reads into steps"
-        )
-
-    async def drive(self, body: PlayedBody) -> Any:
-        """Do what the body awaits until it returns; return its result, or raise what leaves it."""
-        value: Any = None
-        error: Exception | None = None
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None  # noqa: S101 - a coroutine runs in a task
-        while True:
-            _leave_task(loop, task)  # So that asyncio.timeout() in a body fails, and does not cancel the run.
-            try:
-                call = body.resume(value, error)
-            except Stuck:
-                if not self._undoing:
-                    raise
-                raise JournalOver from None
-            finally:
-                _enter_task(loop, task)
-            if not isinstance(call, StepCall):
-                if isinstance(call, Returned):
-                    return call.value
-                if isinstance(call, ContinueCall):
-                    raise JournalOver if self._undoing else Continued(call)
-                if isinstance(call, GatherCall):
-                    value, error = await self._gather(call, body)
-                    continue
-            record = self._unplayed.pop(call.position, None)
-            if record is not None:
-                self._check_same(call, record)
-                if isinstance(call, SleepCall):
-                    await self.act(call, record, unsure=body.unsure)
-            elif self._undoing:
-                await self.stop_at(call)
-            else:
-                record = await self.act(call, None, unsure=body.unsure)
-                body.unsure = False
-            value, error = self._result(call, record)
-
-    async def stop_at(self, call: StepCall | SleepCall | WaitCall) -> NoReturn:
-        """End the replay at a call without a record. A step that may have had an effect must be undone."""
-        if isinstance(call, StepCall) and not self.head.idle:
-            await self.interrupted(call)
-            if call.undo and not call.is_transaction:
-                self.done.append(call)
-        raise JournalOver
-
-    def _result(
-        self, call: StepCall | SleepCall | WaitCall, record: StepRecord
-    ) -> tuple[Any, Exception | None]:
-        """Return what the body gets from a call, given its record: always the same, whenever it runs."""
-        detail = read_detail(record.detail)
-        call.body.now = detail.at
-        if not isinstance(call, StepCall):
-            if isinstance(call, SleepCall):
-                call.body.now += call.seconds
-                return None, None
-            return (_decoded(call, call.signal.codec, record) if record.result else None), None
-        cause = detail.cause
-        happened = cause is None or (cause.outcome is Outcome.UNKNOWN and not call.is_transaction)
-        if call.undo is not None and happened and not detail.copied:
-            self.done.append(call)
-        if cause is not None:
-            return None, self._errors.from_failure(cause.failure)
-        if call.pivot and not detail.copied:
-            self.past_pivot = True
-        return _decoded(call, call.result, record), None
-
-    async def _gather(self, call: GatherCall, parent: PlayedBody) -> tuple[Any, Exception | None]:
-        """Run branches side by side and wait for all of them; return their results, or the first error."""
-        bodies = [
-            PlayedBody(self._node, coroutine, call.body.branch(call.position, index), unsure=parent.unsure)
-            for index, coroutine in enumerate(call.branches)
-        ]
-        extra = max(0, len(bodies) - 1)  # The branch that ends last hands back to the parent.
-
-        async def branch(body: PlayedBody) -> Any:
-            nonlocal extra
-            try:
-                return await self._branch(body)
-            except (Lost, Stuck):
-                self.halted = True
-                raise
-            finally:
-                if extra:
-                    extra -= 1
-                    self.branches -= 1
-
-        self.branches += extra
-        self.gathers += 1
-        results = await asyncio.gather(*map(branch, bodies), return_exceptions=True)
-        self.gathers -= 1
-        for kind in (asyncio.CancelledError, Lost, Stuck, Left, JournalOver):
-            for result in results:
-                if isinstance(result, kind):
-                    raise result
-        # If the whole gather was only replayed, an earlier owner may have started the step after it.
-        parent.unsure = parent.unsure and all(body.unsure for body in bodies)
-        call.body.now = max((body.calls.now for body in bodies), default=call.body.now)
-        failed = next((result for result in results if isinstance(result, Exception)), None)
-        return call.result(results), failed
-
-    async def _branch(self, body: PlayedBody) -> Any:
+    async def play(self, playback: Playback, *, adopted: bool) -> Ended:
+        """Play a body to its end. Raises `Stuck` at a divergence, or at a mistake unless it is cancelled."""
+        if playback.divergence is not None:
+            raise playback.divergence
+        branches, unsure = playback.branches, adopted
+        self.order = Order(playback.last)
         try:
-            return await self.drive(body)
-        except (Lost, Left, JournalOver, Stuck):
-            raise
-        except Exception as error:  # noqa: BLE001 - the program's own code runs here
-            try:
-                answer = self.answer_of(body, error)
-            except Stuck:
-                if not self._undoing:
-                    raise
-                raise JournalOver from None
-            raise answer from None
+            while True:
+                if branches.mistake is not None and not branches.cancelled:
+                    self._halts.append(branches.mistake)
+                    await self._halt()
+                if branches.ended is not None:
+                    return branches.ended
+                self.branches, calls = len(branches), branches.take_changes()
+                if self.branches == 1 and not self._tasks:  # The usual case needs no task.
+                    call = calls[0]
+                    record = await (self.interrupt if branches.is_doomed(call) else self.act)(
+                        call, unsure=unsure
+                    )
+                else:
+                    for call in calls:
+                        self._start(call, doomed=branches.is_doomed(call), unsure=unsure)
+                    position, record = await self._next()
+                    call = branches[position]
+                self.order.drop(call.position)
+                playback.deliver(call, record, read_detail(record.detail))
+                unsure = False  # What follows a new record is new.
         finally:
-            body.close()
+            if self._tasks:
+                await cancel_and_wait([*self._tasks.values(), *filter(None, self._interrupted.values())])
 
-    def is_declared(self, error: BaseException) -> bool:
-        """Return whether the app declares the type of `error`."""
-        return self._errors.find(error) is not None
-
-    def answer_of(self, body: PlayedBody, error: Exception) -> Exception:
-        """Return an error that has left a body; raise `Stuck` if it is a mistake in the program."""
-        if body.is_failure_of_step(error) or self.is_declared(error):
-            return error
-        raise Stuck(
-            f"the body raised {type(error).__name__}: {error}. To end the run, an error must come "
-            "from a step, or be declared with @app.error"
-        ) from error
-
-    def _check_same(self, call: StepCall | SleepCall | WaitCall, record: StepRecord) -> None:
-        """Raise `Stuck` if the record at a call's position belongs to a different call."""
-        if record.name != call.name:
-            then = f"was {record.name!r}"
-        elif isinstance(call, StepCall) and not self._seals.is_mark(
-            read_detail(record.detail).arguments, call.digest
-        ):
-            then = "had other arguments"
+    def _start(self, call: Recorded, *, doomed: bool, unsure: bool) -> None:
+        """Begin a call, or interrupt it, unless that has happened already."""
+        position, acting = call.position, self._tasks.get(call.position)
+        if doomed and position not in self._interrupted:
+            self._interrupted[position] = acting
+            if acting is not None:
+                acting.cancel()
+            work = self._interrupt_after(acting, call, unsure=unsure)
+        elif acting is None:
+            work = self.act(call, unsure=unsure)
         else:
             return
-        raise self._diverged(f"step {number_of(call.position)} is {call.name!r} now, but {then} when it ran")
+        task = self._tasks[position] = asyncio.create_task(work)
+        task.add_done_callback(partial(self._finished, position))
 
+    async def _interrupt_after(
+        self, acting: asyncio.Task[StepRecord] | None, call: Recorded, *, unsure: bool
+    ) -> StepRecord:
+        if acting is not None:
+            await asyncio.wait([acting])
+            if not acting.cancelled() and acting.exception() is None:  # It has ended after all.
+                return acting.result()
+        return await self.interrupt(call, unsure=unsure or acting is not None)
 
-def _decoded(call: StepCall | WaitCall, codec: Codec[Any], record: StepRecord) -> Any:
-    try:
-        return codec.decode(record.result)
-    except InvalidArgument as error:
-        raise Stuck(
-            f"the result of step {number_of(call.position)}, {call.name!r}, no longer fits its type: {error}"
-        ) from error
+    def _finished(self, position: str, task: asyncio.Task[StepRecord]) -> None:
+        if self._tasks.get(position) is task:
+            if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
+                self.order.number(position)  # It has one, unless it has found its record in the journal.
+            else:
+                self._halts.append(error)
+            self.order.notify()
+
+    async def _next(self) -> tuple[str, StepRecord]:
+        """Wait for the record whose turn it is, and return it with its position."""
+        while not self.halted:
+            position = self.order.next
+            task = self._tasks.get(position)
+            if task is not None and task.done() and not task.cancelled() and task.exception() is None:
+                self._interrupted.pop(position, None)
+                return position, self._tasks.pop(position).result()
+            await self.order.changed()
+        return await self._halt()
+
+    async def _halt(self) -> NoReturn:
+        """Let the steps in progress end, and raise the most serious reason why the run cannot continue."""
+        self.order.notify()
+        if self._tasks and not isinstance(self._halts[0], Lost):
+            await asyncio.wait(self._tasks.values())
+        raise min(self._halts, key=lambda error: (not isinstance(error, Lost), isinstance(error, Left)))

@@ -108,7 +108,7 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """What a workflow adds to the record of a step."""
 
     at: float
-    """When the step ended, or began if it is a transaction, in seconds since 1970."""
+    """When the record was made, in seconds since 1970."""
     arguments: bytes = b""
     """A digest of them."""
     cause: Cause | None = None
@@ -121,6 +121,14 @@ class Detail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """Whether another run has done the step: this one never undoes it."""
     seen: str = ""
     """The causal context of the run after the step."""
+    number: int = 0
+    """The body gets the records of a run in the order of their numbers."""
+    needs_undo: bool = False
+    """Whether the step has an `undo`, and may have had an effect."""
+    interrupted: bool = False
+    """Whether the call did not end by itself, because its branch was cancelled."""
+    until: float = 0.0
+    """In a record that only says that a wait has begun: when it ends at the latest."""
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -166,7 +174,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ready: bool = False
     """Whether it is due now, whatever a node's clock says. `due` then only decides the order."""
     idle: bool = False
-    """Whether it is certain that no step has started since the last record."""
+    """Whether it is certain that its body has not begun."""
     owner: str = ""
     """The member that is working on it, while it is running."""
     node: str = ""
@@ -269,8 +277,10 @@ def clipped(text: str) -> str:
 
 
 def past_records(records: Mapping[str, StepRecord]) -> list[tuple[str, StepRecord]]:
-    """Return records with their positions, without those that only matter while their step is in progress."""
-    return [each for each in sorted(records.items()) if "/" not in each[0] and not each[0].endswith(UNTIL)]
+    """Return the latest record of each call and undo with its position, without what lies within steps."""
+    begun = {key.removesuffix(UNTIL): record for key, record in records.items() if key.endswith(UNTIL)}
+    ended = {key: record for key, record in records.items() if not key.endswith(UNTIL)}
+    return [each for each in sorted((begun | ended).items()) if "/" not in each[0]]
 
 
 def number_of(position: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -33,13 +33,24 @@ from ...kernel.tenancy import tenant_prefix
 from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call
 from ...ports.store import Commit
-from .body import PlayedBody, Stuck
+from .body import Stuck
 from .definition import WorkflowDefinition
 from .ownership import OwnedRun
-from .player import Continued, JournalOver, Left, Lost, Player
+from .playback import Playback
+from .player import Left, Lost, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
 from .runs import Runs
-from .steps import Body, ContinueCall, Coro, RunningStep, SleepCall, StepCall, WaitCall, isolated
+from .steps import (
+    ContinueCall,
+    Coro,
+    Recorded,
+    RunningStep,
+    SleepCall,
+    StepCall,
+    UndoCall,
+    WaitCall,
+    isolated,
+)
 from .tracing import playing, starting, stepping
 from .waits import Waits
 from .workflow import Workflow
@@ -69,9 +80,7 @@ class Run(OwnedRun, Player):
         adopted: bool,
     ) -> None:
         OwnedRun.__init__(self, runs, head, version, adopted=adopted)
-        Player.__init__(
-            self, runs.runtime.name, runs.errors, head, self.payloads, undoing=head.cause is not None
-        )
+        Player.__init__(self)
         self.task: asyncio.Task[None] = asyncio.create_task(
             self._work(), name=f"coterie-workflow {self.path}"
         )
@@ -84,12 +93,18 @@ class Run(OwnedRun, Player):
         self._busy = 0  # Steps in progress, not counting those that only wait for a child.
         self._waits: Waits | None = None
         self._span: Span | None = None
+        self._playback: Playback | None = None
 
     @property
     def waits(self) -> Waits:
         """The run's waits. Many runs never need them."""
         self._waits = self._waits or Waits(run=self, player=self, workload=self._workload)
         return self._waits
+
+    @property
+    def past_pivot(self) -> bool:
+        """Whether a pivot has succeeded."""
+        return self._playback is not None and self._playback.past_pivot
 
     def stop(self, *, idle_only: bool = False) -> None:
         """Stop working on the run: now, or only if no step is in progress."""
@@ -124,10 +139,8 @@ class Run(OwnedRun, Player):
             await self.delete([entry.key for entry in entries])
         if self.runs.queries:
             await self.load_answers()
-        records = await self.history()
-        for _, record in records:
+        for _, record in await self.history():
             await self._concluded(record)
-        self.load(records)
 
     async def _play_traced(self) -> bool:
         span = self._span = playing(self.runs.operations.tracer, self.head)
@@ -144,47 +157,61 @@ class Run(OwnedRun, Player):
 
     async def _play(self) -> bool:
         """Run the body, and act on how it ends. Return whether it has called `continue_as_new`."""
-        cause, result = self.head.cause, b""
-        arguments = await self.answer(partial(self.payloads.read, self.head.arguments))
-        patches = {name: name in self.head.patches for name in self._workflow.patches}
-        calls = Body(patches, self.head.began, set(), self.answers)
-        body = PlayedBody(self._runtime.name, self._workflow.call(arguments), calls, unsure=self._adopted)
-        try:
-            value = await self.drive(body)
-            if cause is None:
-                result = self._workflow.encode_result(value)
-        except Continued as continued:
-            self.check_replayed()
-            await self._continue(continued.call)
+        head, cause = self.head, self.head.cause
+        if cause is not None and head.idle:
+            await self._compensate(cause, [])
+            return False
+        arguments = await self.answer(partial(self.payloads.read, head.arguments))
+        records = dict(await self.history()) if self._adopted else {}
+        body = self._workflow.body(self._runtime.name, head, arguments, self.answers)
+        playback = self._playback = Playback(body, self.runs.errors, head, self.payloads, records)
+        with closing(playback.branches):
+            if cause is not None:
+                await self._go_back(cause, playback)
+                return False
+            ended = await self.play(playback, adopted=self._adopted)
+        if isinstance(ended.value, ContinueCall):
+            await self._continue(ended.value)
             return True
-        except JournalOver:
-            pass
-        except (Lost, Left):
-            raise
-        except Exception as error:  # noqa: BLE001 - the program's own code runs here
-            if cause is None:
-                cause = Cause.of(self.runs.errors.to_failure(self.answer_of(body, error)))
-        finally:
-            body.close()
-        self.check_replayed()
-        await (
-            self.end(status=Status.DONE, result=result, seen=self.seen)
-            if cause is None
-            else self._compensate(cause)
-        )
+        if ended.error is not None:
+            await self._compensate(Cause.of(self.runs.errors.to_failure(ended.error)), playback.to_undo())
+        else:
+            result = self._workflow.encode_result(ended.value)
+            await self.end(status=Status.DONE, result=result, seen=self.seen)
         return False
 
-    async def _compensate(self, cause: Cause) -> None:
-        """Undo the steps in reverse order, and end the run."""
+    async def _go_back(self, cause: Cause, playback: Playback) -> None:
+        """End a run that was cancelled, or has failed before. If it has diverged, undo what still matches."""
+        if playback.divergence is None:
+            await self.play(playback, adopted=True)
+        for call in playback.unfinished():
+            if isinstance(call, StepCall) and await self.interrupted(call, unsure=not call.is_transaction):
+                playback.note_effect(call)
+        if playback.stranded:
+            for step in playback.to_undo():
+                await self._do(step, undoes=True)
+            raise Stuck(
+                f"all is undone except for {'; '.join(playback.stranded)}. Restore the code and resume the "
+                f"run, or undo the rest by hand and terminate it. The reason: {playback.divergence}"
+            )
+        if (stuck := playback.divergence or playback.branches.mistake) is not None:
+            told = f"Its body was stuck, so steps in a `finally` may not have run: {_text(stuck)}"
+            _log.warning("the run %s is being undone. %s", self.path, told)
+            if cause.code == Cancelled.code:
+                cause = msgspec.structs.replace(cause, message=f"{cause.message}. {told}")
+        await self._compensate(cause, playback.to_undo())
+
+    async def _compensate(self, cause: Cause, steps: list[StepCall]) -> None:
+        """Undo steps, and end the run."""
         if self.head.pivot:
             raise Stuck(
                 f"the run failed after its pivot {self.head.pivot!r}, so nothing is undone: "
                 f"{cause.code}: {cause.message}. Handle the error in the body and resume the run, "
                 "or terminate it"
             )
-        if self.head.cause is None and self.done:
+        if self.head.cause is None and steps:
             await self.move(cause=cause)  # From now on the run only goes back, even under new code.
-        for step in self.to_undo():
+        for step in steps:
             await self._do(step, undoes=True)
         await self.end(
             status=Status.CANCELLED if cause.code == Cancelled.code else Status.FAILED,
@@ -209,8 +236,6 @@ class Run(OwnedRun, Player):
             trace=trace,
             arguments=await self.answer(partial(self.payloads.keep, call.arguments)),
         )
-        self.done.clear()
-        self.past_pivot = False
 
     async def _concluded(self, record: StepRecord) -> StepRecord:
         """Return a record once all other databases in the step's transaction have committed too."""
@@ -224,34 +249,49 @@ class Run(OwnedRun, Player):
                 raise Stuck(str(error)) from error
         return record
 
-    async def interrupted(self, call: StepCall) -> None:
-        """Cancel the child that a step no longer waits for, and return once it is undone."""
+    async def interrupted(self, call: StepCall, *, unsure: bool) -> bool:
+        """Return whether a step that will not finish may have left an effect; for most, that is `unsure`.
+
+        A child is cancelled, and this waits for its end. It has left nothing if it has undone all its steps.
+        """
         if not isinstance(call.function, Workflow):
-            return
+            return unsure
         runs, key = self.runs, self.key_of(call)
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
         id_, who = RunningStep(key, self).step_key, self.head.principal
         if call.function.per_tenant and who is not None and who.tenant:
             id_ = tenant_prefix(call.function, who.tenant) + id_
-        child = path_of(call.function.name, id_)
-        with suppress(NotFound):  # It never started.
+        path = path_of(call.function.name, id_)
+        try:
             with suppress(Conflict):  # It is past its pivot, so it runs to its end.
-                await self.answer(partial(runs.cancel, child))
-            if (await self.waits.child(call, runs.wait(child))).status is Status.PARKED:
-                raise Stuck(f"the child run {child} is parked. Resume it, and then this one")
+                await self.answer(partial(runs.cancel, path))
+            child = await self.waits.child(call, runs.wait(path))
+        except NotFound:  # It never started.
+            return False
+        if child.status is Status.PARKED:
+            raise Stuck(f"the child run {path} is parked. Resume it, and then this one")
+        # One that was terminated has an error, and one with several turns has forgotten steps.
+        return child.status is Status.DONE or bool(child.error or child.turn)
 
-    def act(
-        self, call: StepCall | SleepCall | WaitCall, record: StepRecord | None, *, unsure: bool
-    ) -> Coro[StepRecord]:
-        """Execute a step, sleep, or wait for a signal; return the record."""
-        return self._do(call, unsure=unsure) if isinstance(call, StepCall) else self._wait(call, record)
+    def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
+        """Execute a step or its undo, sleep, or wait for a signal; return the record."""
+        if isinstance(call, StepCall):
+            return self._do(call, unsure=unsure)
+        return self._do(call.step, undoes=True) if isinstance(call, UndoCall) else self._wait(call)
 
-    async def _wait(self, call: SleepCall | WaitCall, record: StepRecord | None) -> StepRecord:
-        if record is None and self.answers:
+    async def interrupt(self, call: Recorded, *, unsure: bool) -> StepRecord:
+        """Record that a call was interrupted, unless it has committed another record after all."""
+        if isinstance(call, StepCall):
+            outcome = Outcome.UNKNOWN if unsure else Outcome.NOT_APPLIED
+            cause = Cause(Cancelled.code, "it was interrupted", "", outcome)
+            return await self._fail(call, cause, 1, self.runs.clock.time(), interrupted=True)
+        detail = Detail(self.runs.clock.time(), number=self.order.number(call.position), interrupted=True)
+        return await self._record_unless_done(call, StepRecord(call.name, b"", encode(detail)))
+
+    async def _wait(self, call: SleepCall | WaitCall) -> StepRecord:
+        if self.answers:
             await self.store_answers()
-        return await (
-            self.waits.sleep(call, record) if isinstance(call, SleepCall) else self.waits.signal(call)
-        )
+        return await (self.waits.sleep(call) if isinstance(call, SleepCall) else self.waits.signal(call))
 
     # One step.
 
@@ -337,8 +377,9 @@ class Run(OwnedRun, Player):
             raise Stuck(f"{failure.message}. Resume that, and then this run") from None
         if undoes:
             raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
-        detail = self._detail(call, verdict.tries.failures, began, self._cause(call, failure, unsure=unsure))
-        return await self._fail(call, StepRecord(call.name, b"", detail))
+        return await self._fail(
+            call, self._cause(call, failure, unsure=unsure), verdict.tries.failures, began
+        )
 
     async def _attempt(
         self, call: StepCall, execution: Execution, began: float, until: float | None, *, undoes: bool
@@ -391,13 +432,21 @@ class Run(OwnedRun, Player):
             self.journal.add(key, record)
         return record
 
-    async def _fail(self, call: StepCall, record: StepRecord) -> StepRecord:
-        """Record that a step has failed, unless an unanswered transaction has committed after all."""
+    async def _fail(
+        self, call: StepCall, cause: Cause, attempts: int, began: float, *, interrupted: bool = False
+    ) -> StepRecord:
+        """Record that a step has failed, unless an unanswered commit has recorded it after all."""
         await self.check_owned()  # Only the owner may cancel a child.
-        await self.interrupted(call)
+        acted = await self.interrupted(call, unsure=cause.outcome is Outcome.UNKNOWN)
+        cause = msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN if acted else Outcome.NOT_APPLIED)
+        detail = self._detail(call, attempts, began, cause, interrupted=interrupted)
+        return await self._record_unless_done(call, StepRecord(call.name, b"", detail))
+
+    async def _record_unless_done(self, call: Recorded, record: StepRecord) -> StepRecord:
+        """Write the record of a call that has not ended well, or return the one that it has already."""
         key = self.key_of(call)
         commit = Commit((await self.put(key, record),), (), self.journal.conditions(key).checks)
-        if call.pivot and not self.past_pivot:  # There is a way back again.
+        if isinstance(call, StepCall) and call.pivot and not self.past_pivot:  # There is a way back again.
             written = await self.replace(msgspec.structs.replace(self.head, pivot=""), commit)
         else:
             written = await self.commit(commit) is not None
@@ -425,10 +474,33 @@ class Run(OwnedRun, Player):
         cause = Cause.of(self.runs.errors.to_failure(failure))
         return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
 
-    def _detail(self, call: StepCall, attempts: int, began: float, cause: Cause | None = None) -> bytes:
+    def _detail(
+        self,
+        call: StepCall,
+        attempts: int,
+        began: float,
+        cause: Cause | None = None,
+        *,
+        interrupted: bool = False,
+    ) -> bytes:
+        """Return the detail of a record that is about to be committed. Later records wait for it."""
         now = self.runs.clock.time()
-        took_s = now - began if now > began else 0.0
-        return encode(Detail(now, self.payloads.mark(call.digest), cause, attempts, took_s, seen=self.seen))
+        detail = Detail(
+            now,
+            self.payloads.mark(call.digest),
+            cause,
+            attempts,
+            now - began if now > began else 0.0,
+            seen=self.seen,
+            number=self.order.number(call.position),
+            needs_undo=call.undo is not None and call.may_have_acted(cause),
+            interrupted=interrupted,
+        )
+        return encode(detail)
+
+    def is_declared(self, error: BaseException) -> bool:
+        """Return whether the app declares the type of `error`."""
+        return self.runs.errors.find(error) is not None
 
     def _is_answer(self, function: object, error: BaseException) -> bool:
         return self._is_final(function, error) and not isinstance(error, Lost | Left | Parked)

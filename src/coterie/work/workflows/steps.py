@@ -5,36 +5,53 @@ from __future__ import annotations
 import functools
 import hashlib
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
+from itertools import islice
 from types import coroutine
-from typing import Any, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+from typing import (
+    Any,
+    Literal,
+    NamedTuple,
+    NoReturn,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    TypeVarTuple,
+    cast,
+    overload,
+)
 
 import msgspec
 
 from ...calls.resilience import Retry
-from ...errors import InvalidArgument, InvalidConfiguration
+from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
-from .records import FOREVER_S, UNDO, Head
+from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
 
 __all__ = [
-    "Awaited",
+    "Asked",
     "Body",
     "ContinueCall",
     "Coro",
     "GatherCall",
+    "Race",
+    "Recorded",
     "RunningStep",
     "SleepCall",
     "StepCall",
+    "UndoCall",
     "WaitCall",
     "ask",
     "body_here",
+    "first",
     "gather",
     "isolated",
     "now",
@@ -56,6 +73,7 @@ Coro: TypeAlias = Coroutine[Any, Any, R]
 """What type checkers report if nobody awaits it."""
 
 _MAX_BRANCHES = 1000
+"""How many branches of one call run side by side."""
 _IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
 
@@ -71,7 +89,7 @@ class Body:
         self.patches: Mapping[str, bool] = patches
         """Whether the run began with each patch of the workflow."""
         self.now: float = now
-        """When the body's last call ended, in seconds since 1970."""
+        """When the last call of any branch ended, in seconds since 1970."""
         self.names: set[str] = names
         """The names that the program has given to steps of the run."""
         self.answers: dict[str, bytes] = answers
@@ -125,6 +143,10 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
         """Whether the step's own commit writes its record. Without a record, such a step had no effect."""
         return isinstance(self.function, SelfRecording)
 
+    def may_have_acted(self, cause: Cause | None) -> bool:
+        """Return whether the step may have had an effect, if it has ended with this error, or without one."""
+        return cause is None or (cause.outcome is Outcome.UNKNOWN and not self.is_transaction)
+
 
 class SleepCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """A sleep that the body of a workflow has called."""
@@ -140,9 +162,30 @@ class GatherCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     body: Body
     position: str
-    branches: tuple[Coro[Any], ...]
+    branches: Iterable[Coro[Any]]
+    limit: int
+    """How many of them run at a time."""
     result: type[Any]
-    """Whether the body gets a list or a tuple."""
+    """Whether the body gets a list or a tuple of all their results, or a `Race`."""
+
+
+class Race(msgspec.Struct, frozen=True):
+    """What has become of the branches of `first`."""
+
+    winner: int
+    value: Any
+    error: BaseException | None
+    to_undo: list[StepCall]
+    """The steps of the losers, the last one first."""
+
+
+class UndoCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """The undo of a step that has lost in `first`. It has the position of that step."""
+
+    body: Body
+    position: str
+    name: str
+    step: StepCall
 
 
 class WaitCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -165,7 +208,16 @@ class ContinueCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     name: str = "continue_as_new"
 
 
-Awaited: TypeAlias = StepCall | SleepCall | GatherCall | WaitCall | ContinueCall
+Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
+"""The calls that end with a record."""
+
+
+class Asked(msgspec.Struct, frozen=True):
+    """A call that the body awaits."""
+
+    call: Recorded | GatherCall | ContinueCall
+    handling: BaseException | None
+    """The error of the `except` or `finally` that the body is in."""
 
 
 class RunOfStep(Protocol):
@@ -241,7 +293,7 @@ def step(
         raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
     if pivot and (undo is not None or body.prefix):
         raise InvalidArgument(
-            f"the step {name!r} cannot be a pivot: it has an undo, or is inside a gather",
+            f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
     recognized = digest(name, args)
@@ -290,31 +342,82 @@ def wait_for(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any
 
 
 @overload
-def gather(first: Coro[A], second: Coro[B], /) -> Coro[tuple[A, B]]: ...
+def gather(a: Coro[A], b: Coro[B], /, *, limit: int = ...) -> Coro[tuple[A, B]]: ...
 @overload
-def gather(first: Coro[A], second: Coro[B], third: Coro[C], /) -> Coro[tuple[A, B, C]]: ...
+def gather(a: Coro[A], b: Coro[B], c: Coro[C], /, *, limit: int = ...) -> Coro[tuple[A, B, C]]: ...
 @overload
 def gather(
-    first: Coro[A], second: Coro[B], third: Coro[C], fourth: Coro[D], /
+    a: Coro[A], b: Coro[B], c: Coro[C], d: Coro[D], /, *, limit: int = ...
 ) -> Coro[tuple[A, B, C, D]]: ...
 @overload
-def gather(many: Iterable[Coro[R]], /) -> Coro[list[R]]: ...
-def gather(*branches: Any) -> Coro[Any]:
+def gather(many: Iterable[Coro[R]], /, *, limit: int = ...) -> Coro[list[R]]: ...
+def gather(*branches: Any, limit: int = _MAX_BRANCHES) -> Coro[Any]:
     """Run steps, or coroutines that call steps, concurrently, and return their results in order.
 
-    Takes up to four arguments, or one iterable of up to 1,000. Waits for all of them even if one fails, and
-    then raises the first error in argument order.
+    Takes up to four arguments, or one iterable of any length. At most `limit` of them (1 to 1,000) run at a
+    time, and a generator is asked for the next one only when there is room. Runs all of them even if one
+    fails, and then raises the first error in argument order.
     """
     body = body_here("gather(...) of a workflow")
-    several = len(branches) != 1 or inspect.isawaitable(branches[0])
-    found = tuple(branches if several else branches[0])
-    if len(found) > _MAX_BRANCHES or not all(hasattr(each, "send") for each in found):
-        raise InvalidArgument(
-            f"gather takes up to {_MAX_BRANCHES} steps or coroutines, not {len(found)}: {found!r:.100}",
-            hint="for more, start a workflow for each",
-        )
-    result = tuple if several else list
-    return ask(GatherCall(body=body, position=body.number("gather"), branches=found, result=result))
+    if type(limit) is not int or not 1 <= limit <= _MAX_BRANCHES:
+        raise InvalidArgument(f"the limit of gather must be from 1 to {_MAX_BRANCHES}, not {limit!r}")
+    given = _given(branches)
+    result = tuple if given is branches else list
+    return ask(
+        GatherCall(body=body, position=body.number("gather"), branches=given, limit=limit, result=result)
+    )
+
+
+@overload
+def first(a: Coro[A], b: Coro[B], /) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B]]: ...
+@overload
+def first(
+    a: Coro[A], b: Coro[B], c: Coro[C], /
+) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B] | tuple[Literal[2], C]]: ...
+@overload
+def first(
+    a: Coro[A], b: Coro[B], c: Coro[C], d: Coro[D], /
+) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B] | tuple[Literal[2], C] | tuple[Literal[3], D]]: ...
+@overload
+def first(many: Iterable[Coro[R]], /) -> Coro[tuple[int, R]]: ...
+def first(*branches: Any) -> Coro[Any]:
+    """Run steps, waits, sleeps or coroutines concurrently; return the index and result of the first to end.
+
+        match await first(wait_for(approved), sleep(86400)):
+            case 0, answer: ...
+            case 1, None: ...
+
+    Takes up to four arguments, or one iterable of 1 to 1,000. If the first to end fails, its error is raised.
+
+    Before `first` returns, the others are cancelled as a whole run would be: steps are interrupted, children
+    are cancelled, `finally` blocks run, and steps with an `undo` are undone. A wait that loses takes no
+    signal. But a coroutine keeps the signals that it has received before it loses.
+    """
+    body = body_here("first(...) of a workflow")
+    given = tuple(islice(_given(branches), _MAX_BRANCHES + 1))
+    if not 1 <= len(given) <= _MAX_BRANCHES or not all(hasattr(each, "send") for each in given):
+        raise InvalidArgument(f"first takes 1 to {_MAX_BRANCHES} steps or coroutines, not {given!r:.100}")
+    position = body.number("first")
+    return _race(GatherCall(body=body, position=position, branches=given, limit=len(given), result=Race))
+
+
+def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
+    """Return the branches of `gather` or `first`: its arguments, or what the only one of them yields."""
+    if len(arguments) != 1 or inspect.isawaitable(arguments[0]):
+        return arguments
+    if not isinstance(arguments[0], Iterable):
+        raise InvalidArgument(f"a branch must be a step or a coroutine, not {arguments[0]!r:.100}")
+    return arguments[0]
+
+
+@coroutine
+def _race(call: GatherCall) -> Generator[Any, Any, tuple[int, Any]]:
+    race: Race = yield from ask(call)
+    for lost in race.to_undo:
+        yield from ask(UndoCall(body=call.body, position=lost.position, name=f"undo {lost.name}", step=lost))
+    if race.error is not None:
+        raise race.error
+    return race.winner, race.value
 
 
 def patched(name: str) -> bool:
@@ -336,7 +439,7 @@ def patched(name: str) -> bool:
 
 
 def now() -> datetime:
-    """Return when the last step, sleep or wait ended, in UTC. Replays get the same answer."""
+    """Return when the last step, sleep or wait of any branch ended, in UTC. Replays get the same answer."""
     return datetime.fromtimestamp(body_here("now() of a workflow").now, UTC)
 
 
@@ -355,9 +458,13 @@ def step_here(what: str) -> RunningStep:
 
 
 @coroutine
-def ask(call: Awaited) -> Generator[Any, Any, Any]:
+def ask(call: Recorded | GatherCall | ContinueCall) -> Generator[Any, Any, Any]:
     """Return what the body awaits to get the result of `call`."""
-    return (yield call)
+    # An error is sent, not thrown: after a `throw`, Python hides what the outer coroutines are handling.
+    value, error = yield Asked(call, sys.exception())
+    if error is not None:
+        raise error
+    return value
 
 
 def body_here(what: str) -> Body:

@@ -14,9 +14,9 @@ from ...ports.background import cancel_and_wait
 from ...ports.store import Commit, Put
 from .ownership import OwnedRun
 from .player import Left, Player
-from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode
+from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_detail
 from .runs import POLL_S
-from .steps import Coro, SleepCall, StepCall, WaitCall
+from .steps import Coro, Recorded, SleepCall, StepCall, WaitCall
 from .workload import Workload
 
 __all__ = ["Waits"]
@@ -45,43 +45,59 @@ class Waits:
         self._workload = workload
         self._clock = run.runs.clock
         self._open: dict[str, _Wait] = {}
+        self._over: dict[str, float] = {}
+        """When the sleeps that are over have ended, until they have their numbers."""
         self._suspended: tuple[_Wait, ...] = ()
 
-    async def sleep(self, call: SleepCall, record: StepRecord | None) -> StepRecord:
-        """Record when a sleep ends, unless `record` already says so, and wait until then."""
-        run = self._run
-        if record is None:
-            due, key = await self._clock.after(call.seconds), run.key_of(call)
-            record = StepRecord(call.name, encode(due), encode(Detail(due - call.seconds)))
-            if call.seconds > _SHORT_S and not self._player.gathers:  # One commit both records and suspends.
-                put = await run.put(key, record)
-                await run.move(put, status=Status.DUE, due=due, owner="", takeovers=0, idle=True)
-                raise Left
-            await run.write(key, record)
-        until = _time_in(record)
-        if run.head.cause is None and await self._clock.now() < until:
-            while await self._clock.now() < until:
-                await self._idle(call.position, _Wait(until))
-            await run.check_owned()
+    async def sleep(self, call: SleepCall) -> StepRecord:
+        """Wait until a sleep is over, and record that."""
+        run, order = self._run, self._player.order
+        until = await self.deadline(call, call.seconds)
+        while await self._clock.now() < until:
+            await self._idle(call.position, _Wait(until))
+        self._over[call.position] = until
+        try:
+            await asyncio.sleep(0)  # After an outage several may be over: the earliest one goes first.
+            for position in sorted(self._over, key=self._over.__getitem__):
+                order.number(position)
+        finally:
+            del self._over[call.position]
+        now = max(until, self._clock.time())
+        detail = Detail(now, took_s=now - until + call.seconds, number=order.number(call.position))
+        record = StepRecord(call.name, b"", encode(detail))
+        await run.write(run.key_of(call), record)
         return record
+
+    async def deadline(self, call: Recorded, seconds: float) -> float:
+        """Return when a call times out: `seconds` after it has first begun, on whichever node."""
+        run, key = self._run, self._run.key_of(call) + UNTIL
+        if (recorded := (await run.read()).get(key)) is not None:
+            return read_detail(recorded[0].detail).until
+        until = await self._clock.after(seconds)
+        record = StepRecord(call.name, b"", encode(Detail(until - seconds, until=until)))
+        if isinstance(call, SleepCall) and seconds > _SHORT_S and self._player.branches == 1:
+            put = await run.put(key, record)  # One commit both records and suspends.
+            await run.move(put, status=Status.DUE, due=until, owner="", takeovers=0)
+            raise Left
+        if seconds:
+            await run.write(key, record)
+        return until
 
     async def signal(self, call: WaitCall) -> StepRecord:
         """Take the oldest signal of a kind from the mailbox, or wait until one arrives or time runs out."""
-        run, key = self._run, self._run.key_of(call)
+        run, key, order = self._run, self._run.key_of(call), self._player.order
         until = self._clock.time() + FOREVER_S
-        if (recorded := (await run.read()).get(key + UNTIL)) is not None:
-            until = _time_in(recorded[0])
-        elif call.timeout_s is not None:
-            until = await self._clock.after(call.timeout_s)
-            await run.write(
-                key + UNTIL, StepRecord("until", encode(until), encode(Detail(self._clock.time())))
-            )
+        if call.timeout_s is not None:
+            until = await self.deadline(call, call.timeout_s)
         while True:
+            number = order.number(call.position)  # So a signal that is there wins over a sleep that is over.
             mail, unchanged = await run.mailbox()
             first = next((signal for signal in mail if signal[0] == call.signal.name), None)
             if first is None and (call.timeout_s is None or await self._clock.now() < until):
+                order.drop(call.position)
                 await self._idle(call.position, _Wait(until, call.signal.name))
                 continue
+            await self._player.take_turn(call)  # Or it could take the signal, and then lose in `first`.
             value, taking = b"", Commit()
             if first is not None:
                 mail.remove(first)
@@ -89,7 +105,8 @@ class Waits:
                     run.session.load(dict(mail).get(SEEN, b"").decode())
                 value = run.payloads.open(first[1])
                 taking = Commit((Put(unchanged.key, encode(mail)),)) if mail else Commit((), (unchanged.key,))
-            record = StepRecord(call.name, value, encode(Detail(self._clock.time(), seen=run.seen)))
+            detail = Detail(self._clock.time(), seen=run.seen, number=number)
+            record = StepRecord(call.name, value, encode(detail))
             checks = (*run.journal.conditions(key).checks, unchanged)
             recording = Commit((await run.put(key, record),), (), checks)
             if await run.commit(joined(recording, taking)) is not None:
@@ -154,11 +171,7 @@ class Waits:
         waits = self._open.values()
         if not self._suspended and len(waits) == self._player.branches:
             first = min(waits)
-            if first.until - self._clock.time() > _SHORT_S or (first.signal and not self._player.gathers):
+            if first.until - self._clock.time() > _SHORT_S or (first.signal and len(waits) == 1):
                 self._suspended = tuple(waits)
         if self._suspended or self._player.halted:
             raise Left
-
-
-def _time_in(record: StepRecord) -> float:
-    return msgspec.msgpack.decode(record.result, type=float)

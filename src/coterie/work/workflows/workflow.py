@@ -494,7 +494,9 @@ class Workflow(WorkflowDefinition[P, R]):
         """
         body = body_here(f"{self.name}.continue_as_new(...)")
         if body.prefix:
-            raise InvalidArgument("continue_as_new belongs in the body itself, not in a branch of a gather")
+            raise InvalidArgument(
+                "continue_as_new belongs in the body itself, not in a branch of gather or first"
+            )
         given = self._bind(args, kwargs)
         call = ContinueCall(
             body=body,

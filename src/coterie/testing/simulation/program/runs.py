@@ -75,10 +75,7 @@ async def _why_stuck(app: App, runs: Runs, head: Head) -> Failed | None:
     told = head.error
     if head.status is not Status.PARKED:
         head, records = await read_run(runs, head.path)
-        now = runs.clock.time()
-        told = (
-            await replay(app.workflows, app.errors, head, records, runs.payloads(head.path), now=now)
-        ).problem
+        told = replay(app.workflows, app.errors, head, records, runs.payloads(head.path)).problem
     if not told:
         return None
     sentence = f"the run {head.path}, which began on {head.title}, cannot go on: {told}"

@@ -1,0 +1,277 @@
+"""Branches of a body, and what a cancel does to them: `gather`, `first`, `finally`, and diverged runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from virtual import deploy, on_cluster, until, virtual
+
+from coterie import App, Cancelled, Parked, first, gather, now, sleep, step, wait_for
+from coterie.testing import Cluster, run_workflow
+
+app = App("branches")
+yes, no = app.signal("yes", int), app.signal("no", str)
+told: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _forget() -> None:
+    told.clear()
+
+
+@app.error
+class Declined(Exception):
+    """The bank says no."""
+
+
+async def do(what: str, seconds: float = 0.0) -> str:
+    told.append(what)
+    await asyncio.sleep(seconds)
+    if what == "declined":
+        raise Declined
+    return what
+
+
+async def undo(what: str, seconds: float = 0.0) -> None:
+    told.append(f"undo {what}")
+
+
+async def cancelled(run: Any) -> str:
+    await run.cancel()
+    with pytest.raises(Cancelled) as caught:
+        await run.result()
+    return caught.value.message
+
+
+@app.workflow
+async def side_by_side() -> float:
+    began = now()
+    await gather(step(do, "a", 2), step(do, "b", 3))
+    return (now() - began).total_seconds()
+
+
+@on_cluster(app)
+async def test_the_time_after_a_gather_is_that_of_its_last_step() -> None:
+    assert 3 <= await side_by_side() < 4
+
+
+@app.workflow
+async def many(branches: int, limit: int) -> int:
+    def steps() -> Iterator[Any]:
+        for number in range(branches):
+            assert number - len(ended) < limit, "there is no room for it yet"
+            yield one(number)
+
+    async def one(number: int) -> None:
+        await step(do, str(number), 1 + number % 3)
+        ended.append(number)
+
+    ended: list[int] = []
+    return len(await gather(steps(), limit=limit))
+
+
+@on_cluster(app)
+async def test_a_gather_asks_for_a_branch_only_when_it_has_room() -> None:
+    assert await many(1100, 50) == 1100
+    assert len(set(told)) == len(told) == 1100
+
+
+@app.workflow
+async def members() -> None:
+    await gather(step(do, name, 60 if name > "b" else 0) for name in sorted("abcd", reverse=bool(told)))
+
+
+@on_cluster(app)
+async def test_no_step_begins_in_a_run_that_has_diverged(cluster: Cluster) -> None:
+    run = await members.start()
+    await asyncio.sleep(1)
+    await cluster.kill(0)
+    await cluster.add()
+    with pytest.raises(Parked, match="had other arguments"):
+        await members.handle(run.id).result()
+    assert told == ["a", "b", "c", "d"]
+
+
+# `first`.
+
+
+@app.workflow
+async def decision() -> list[Any]:
+    return [list(await first(wait_for(yes), wait_for(no), sleep(3600))) for _ in range(3)]
+
+
+@virtual
+async def test_a_wait_that_loses_leaves_its_signal() -> None:
+    found = await run_workflow(app, decision, signals=[(yes, 1), (no, "never")])
+    assert found == [[0, 1], [1, "never"], [2, None]]
+
+
+@app.workflow
+async def booking(what: str) -> None:
+    await step(do, what, undo=undo)
+    await sleep(3600)
+
+
+@app.workflow
+async def race(winner: str) -> None:
+    async def slowly() -> None:
+        try:
+            await step(do, "one", undo=undo)
+            await step(do, "two", 60, undo=undo)
+        finally:
+            await step(do, "clean")
+
+    with suppress(Declined):
+        assert await first(slowly(), step(booking, "child", undo=undo), step(do, winner, 5)) == (2, winner)
+    await step(do, "after")
+    raise Declined
+
+
+@pytest.mark.parametrize("winner", ["quick", "declined"])
+@on_cluster(app)
+async def test_losers_are_cancelled_and_undone_once_before_first_ends(winner: str) -> None:
+    with pytest.raises(Declined):
+        await race(winner)
+    assert sorted(told[:6]) == sorted(["one", "two", "clean", "child", "undo child", winner])
+    assert told[6:] == ["undo two", "undo one", "after"]
+
+
+@app.workflow
+async def two_sleeps() -> int:
+    return (await first(sleep(120), sleep(60)))[0]
+
+
+@on_cluster(app)
+async def test_the_shorter_sleep_wins_although_both_are_over_when_a_node_looks(cluster: Cluster) -> None:
+    run = await two_sleeps.start()
+    await asyncio.sleep(5)
+    await cluster.stop(0)
+    await asyncio.sleep(200)
+    await cluster.add()
+    assert await two_sleeps.handle(run.id).result() == 1
+
+
+# Cancels.
+
+
+@app.workflow
+async def build() -> None:
+    async def machine(name: str) -> None:
+        await step(do, f"start {name}", undo=undo)
+        try:
+            await wait_for(yes)
+        except Exception:
+            await step(do, "no cancel gets here")
+        finally:
+            with suppress(Declined):
+                await step(do, "declined")
+            await sleep(60)
+            await step(do, f"stop {name}")
+
+    try:
+        await gather((machine(name) for name in "abc"), limit=2)
+    except asyncio.CancelledError:
+        await gather(step(do, "report"), step(do, "report"))
+        raise
+
+
+@on_cluster(app)
+async def test_a_cancel_runs_the_handlers_of_all_branches_before_the_undos(cluster: Cluster) -> None:
+    run = await build.start()
+    await asyncio.sleep(5)
+    await run.cancel()
+    await asyncio.sleep(30)
+    await deploy(cluster, app)
+    await cancelled(build.handle(run.id))
+    assert told == [
+        *("start a", "start b", "declined", "declined", "stop a", "stop b", "report", "report"),
+        *("undo start b", "undo start a"),
+    ]
+
+
+@on_cluster(app)
+async def test_a_run_that_never_began_has_nothing_to_clean_up() -> None:
+    await cancelled(await build.start(after_s=60))
+    assert told == []
+
+
+@app.workflow
+async def stubborn(how: str) -> None:
+    try:
+        while how == "loops":
+            with suppress(asyncio.CancelledError):
+                await step(do, "charge")
+                await sleep(60)
+        with suppress(asyncio.CancelledError):
+            await step(do, "charge")
+            await sleep(60)
+        await step(do, "goes on")
+    finally:
+        await step(do, "clean")
+        await wait_for(yes)
+
+
+@on_cluster(app)
+async def test_a_body_cannot_swallow_a_cancel() -> None:
+    run = await stubborn.start("once")
+    await until(lambda: told)
+    await cancelled(run)
+    assert told == ["charge", "clean"]
+    told.clear()
+    run = await stubborn.start("loops")
+    await until(lambda: told)
+    assert "goes on for more than" in await cancelled(run)
+    assert told == ["charge"]
+
+
+@app.workflow
+async def erratic(undoable: bool) -> None:
+    await step(do, "before", undo=undo)
+    await step(do, uuid4().hex, undo=undo if undoable else None)
+    await step(do, "after", undo=undo)
+    await wait_for(yes)
+
+
+@on_cluster(app)
+async def test_a_diverged_run_undoes_what_matches_and_names_the_rest(cluster: Cluster) -> None:
+    run = await erratic.start(False)
+    await asyncio.sleep(1)
+    assert "step 2 is 'do' now, but had other arguments" in await cancelled(run)
+    assert told[3:] == ["undo after", "undo before"]
+    told.clear()
+    run = await erratic.start(True)
+    await asyncio.sleep(1)
+    await run.cancel()
+    with pytest.raises(Parked, match="all is undone except for step 2, 'do'"):
+        await run.result()
+    assert told[3:] == ["undo after", "undo before"]
+
+
+# Children.
+
+
+@app.workflow
+async def flight() -> None:
+    await step(do, "seat", undo=undo)
+    await step(do, "declined")
+
+
+async def cancel_flight() -> None:
+    told.append("cancel flight")
+
+
+@app.workflow
+async def trip() -> None:
+    await step(flight, undo=cancel_flight)
+
+
+@on_cluster(app)
+async def test_a_child_that_has_undone_itself_is_not_undone_again() -> None:
+    with pytest.raises(Declined):
+        await trip()
+    assert told == ["seat", "declined", "undo seat"]
