@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 from virtual import deploy, on_cluster, until, virtual
 
-from coterie import App, Cancelled, Parked, first, gather, now, sleep, step, wait_for
+from coterie import App, Cancelled, Parked, Transaction, first, gather, now, sleep, step, wait_for
 from coterie.testing import Cluster, run_workflow
 
 app = App("branches")
@@ -139,6 +139,21 @@ async def test_losers_are_cancelled_and_undone_once_before_first_ends(winner: st
         await race(winner)
     assert sorted(told[:6]) == sorted(["one", "two", "clean", "child", "undo child", winner])
     assert told[6:] == ["undo two", "undo one", "after"]
+
+
+@app.transactional
+async def ponder(txn: Transaction) -> None:
+    await asyncio.sleep(3)
+
+
+@app.workflow
+async def impatient() -> int:
+    return (await first(step(ponder), sleep(1)))[0]
+
+
+@on_cluster(app)
+async def test_a_slow_transaction_holds_up_no_other_branch() -> None:
+    assert await impatient() == 1
 
 
 @app.workflow

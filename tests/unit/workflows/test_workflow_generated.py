@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count, pairwise
@@ -12,11 +13,26 @@ from typing import Any
 import pytest
 from virtual import Fault, FaultyCluster, simulate
 
-from coterie import App, Cancelled, Conflict, Transaction, first, gather, now, sleep, step, wait_for
+from coterie import (
+    App,
+    Cancelled,
+    Conflict,
+    Handle,
+    Parked,
+    Transaction,
+    first,
+    gather,
+    now,
+    sleep,
+    step,
+    wait_for,
+)
 
 app = App("bodies")
 held = app.map("held", int)
 number = app.signal("number", int)
+
+_RECORD = re.compile(r"/log/body/[^/]+/[^/ ]+( |$)")
 
 Program = tuple[Any, ...]
 """A kind, a label, and what the kind needs: seconds, or further programs."""
@@ -106,12 +122,27 @@ async def body(seed: int) -> list[str]:
     return kept
 
 
+async def outcome(run: Handle[list[str]]) -> list[str]:
+    """Return what a run leaves held. A step that was in progress at several deaths parks it for a while."""
+    while True:
+        try:
+            return await run.result()
+        except Cancelled as cancelled:
+            if "stuck" in cancelled.message:
+                raise
+            return []
+        except Parked as parked:
+            if "cannot go on" not in parked.message:
+                raise
+            await run.resume()
+
+
 async def check(seed: int) -> None:
     plays.clear()
     chance, cancels = random.Random(seed), seed % 3 == 0
 
     def fault(write: str) -> Fault | None:
-        if "/log/" not in write or "/past/" in write or (seed % 2 and chance.random() < 0.7):
+        if not _RECORD.search(write) or "/past/" in write or (seed % 2 and chance.random() < 0.7):
             return "slow", chance.choice([0.001, 0.002, 0.01])
         return chance.choice(["killed", "killed", "killed", "late"]), chance.choice([0, 0, 0.005])
 
@@ -125,11 +156,7 @@ async def check(seed: int) -> None:
                     await asyncio.sleep(chance.random() * 10)
                     await run.cancel()
                 await asyncio.sleep(chance.choice([0, 0.002, 3]))
-        try:
-            kept = await run.result()
-        except Cancelled as cancelled:
-            assert "stuck" not in cancelled.message  # noqa: PT017 - the run may also end in time
-            kept = []
+        kept = await outcome(run)
         assert {each.key: each.value async for each in held.scan() if each.value} == dict.fromkeys(kept, 1)
 
     for before, after in pairwise(plays):

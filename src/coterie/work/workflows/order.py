@@ -10,8 +10,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Callable
 
-__all__ = ["Order"]
+from ...errors import Conflict
+from ...kernel import Journal, StepRecord
+from ...kernel.executions import FinalStep
+from ...kernel.executions.pages import Send
+from ...ports.store import Commit
+from .records import UNDO
+
+__all__ = ["NumberedStep", "Order"]
 
 
 class Order:
@@ -21,6 +29,9 @@ class Order:
         self._last = last
         self._numbers: OrderedDict[str, int] = OrderedDict()
         self._changed = asyncio.Event()
+
+    def __contains__(self, position: str) -> bool:
+        return position in self._numbers
 
     @property
     def next(self) -> str:
@@ -47,3 +58,30 @@ class Order:
     async def changed(self) -> None:
         """Wait until it may be another call's turn, or somebody calls `notify`."""
         await self._changed.wait()
+
+
+class NumberedStep(FinalStep):
+    """A transaction as a step. `detail` takes a number, so it is called at the commit."""
+
+    def __init__(
+        self, journal: Journal, key: str, name: str, detail: Callable[[], bytes], order: Order
+    ) -> None:
+        super().__init__(journal, key, StepRecord(name))
+        self._detail = detail
+        self._order = order
+        self._position = key.removeprefix(journal.prefix).removesuffix(UNDO)
+
+    @property
+    def detail(self) -> bytes:
+        """That of the record in its last commit."""
+        return self._record.detail
+
+    async def commit(self, commit: Commit, send: Send, answer: bytes = b"", global_id: str = "") -> int:
+        may_have_committed = self._position in self._order
+        self._record = StepRecord(self._record.name, b"", self._detail())
+        try:
+            return await super().commit(commit, send, answer, global_id)
+        except Conflict:
+            if not may_have_committed:  # No other record is to wait while its function runs again.
+                self._order.drop(self._position)
+            raise

@@ -26,7 +26,7 @@ from ...errors import (
     outcome_of,
 )
 from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
-from ...kernel.executions import Again, Done, Execution, Failed, FinalStep, RetryPolicy, is_outage
+from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import UNTRACED, Span
 from ...kernel.tenancy import tenant_prefix
@@ -35,6 +35,7 @@ from ...ports.context import CURRENT, Call
 from ...ports.store import Commit
 from .body import Stuck
 from .definition import WorkflowDefinition
+from .order import NumberedStep
 from .ownership import OwnedRun
 from .playback import Playback
 from .player import Left, Lost, Player
@@ -374,7 +375,7 @@ class Run(OwnedRun, Player):
         if isinstance(failure, Diverged) or verdict.tries.deaths:
             raise Stuck(f"the step {call.name!r} cannot go on: {_text(failure)}") from failure
         if isinstance(failure, Parked):
-            raise Stuck(f"{failure.message}. Resume that, and then this run") from None
+            raise Stuck(f"{failure.message}. Resume that run, and then this one") from None
         if undoes:
             raise Stuck(f"the step {call.name!r} could not be undone: {_text(failure)}") from failure
         return await self._fail(
@@ -388,8 +389,9 @@ class Run(OwnedRun, Player):
             (call.undo, f"undo {call.name}") if undoes and call.undo else (call.function, call.name)
         )
         key, number = execution.pages.prefix[:-1], execution.pages.tries.failures + 1
-        is_transaction = isinstance(cast("object", function), SelfRecording)
-        own = StepRecord(name, b"", self._detail(call, number, began)) if is_transaction else None
+        detail, own = partial(self._detail, call, number, began), None
+        if isinstance(cast("object", function), SelfRecording):
+            own = NumberedStep(self.journal, key, name, detail, self.order)
         running = RunningStep(key, self)
         span, metadata = stepping(self._span, self.head, name, number)
         CURRENT.set(
@@ -398,7 +400,7 @@ class Run(OwnedRun, Player):
                 self._runtime.bindings,
                 until,
                 metadata,
-                execution=execution if own is None else FinalStep(self.journal, key, own),
+                execution=own or execution,
                 span=span,
                 session=self.session,
                 work=running,
@@ -425,10 +427,10 @@ class Run(OwnedRun, Player):
             except (*UNENCODABLE, InvalidArgument) as error:
                 raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
         if own is None:
-            record = StepRecord(name, encoded, self._detail(call, number, began))
+            record = StepRecord(name, encoded, detail())
             await self.write(key, record)
         else:
-            record = msgspec.structs.replace(own, result=encoded)
+            record = StepRecord(name, encoded, own.detail)
             self.journal.add(key, record)
         return record
 
