@@ -11,6 +11,7 @@ from coterie.calls.services import Replies
 from coterie.kernel import Journal, StoreLease
 from coterie.kernel.executions import Intent
 from coterie.kernel.executions.pages import Pages
+from coterie.kernel.node_lease import NodeLease
 from coterie.kernel.partitions.groups import Ownership
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Commit
@@ -86,15 +87,17 @@ def keep_failed_claims(patch: pytest.MonkeyPatch) -> None:
 def never_take_over(patch: pytest.MonkeyPatch) -> None:
     """The calls and the ticks of a dead node stay its own."""
     decide = schedule.decide
+    claim = Replies._claim_under
 
-    async def no_lease(_: Replies) -> int:
-        return 0
+    def without_a_lease(replies: Replies, lease: NodeLease, *rest: Any) -> Any:
+        lease.id = 0
+        return claim(replies, lease, *rest)
 
     def as_if_alive(plan: Any, policy: Any, record: Any, _alive: Any, **others: Any) -> Any:
         running = {run.tick for run in (record.runs if record else ()) if run.status == "running"}
         return decide(plan, policy, record, running, **others)
 
-    patch.setattr(Replies, "_lease_for_claims", no_lease)
+    patch.setattr(Replies, "_claim_under", without_a_lease)
     patch.setattr(schedule, "decide", as_if_alive)
 
 

@@ -71,6 +71,7 @@ class ServiceBlock(Block):
             runtime.ports.store,
             f"{runtime.app.name}/reply/",
             errors=self.app.errors,
+            clock=runtime.ports.clock,
             entropy=runtime.ports.entropy,
             retention_s=runtime.config.replies_s,
             claim_s=runtime.lease_s,

@@ -22,9 +22,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import math
-from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -44,8 +42,10 @@ from ...errors import (
 from ...kernel import Execution, Journal, Retention
 from ...kernel.commits import fitting
 from ...kernel.executions import Payloads
+from ...kernel.node_lease import NodeLease, NodeLeases
 from ...kernel.telemetry import Counter
 from ...ports.background import Background, cancel_and_wait
+from ...ports.clock import Clock
 from ...ports.codec import UNREADABLE
 from ...ports.context import CURRENT, Caller, current, load_session, save_session
 from ...ports.entropy import Entropy
@@ -55,14 +55,9 @@ from ..resilience.keys import check_key
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
-__all__ = ["MAX_ENDINGS", "Replies", "is_retained"]
+__all__ = ["Replies", "is_retained"]
 
 _log = logging.getLogger("coterie.services")
-
-MAX_ENDINGS = 1000
-"""With this many ended claims that the Store does not know of, no new claims are made."""
-_LATE_S = 10.0
-"""How long a commit without an answer may still take effect: longer than any engine lets a commit take."""
 
 
 class _KeyRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -103,37 +98,18 @@ def is_retained(name: str, value: bytes) -> bool:
         return True  # Of another version. A reply that is lost could cost an effect twice.
 
 
-class _Claimed(NamedTuple):
-    """The right to run a method: its claim is still in the Store."""
+class _Claim(NamedTuple):
+    """The right to run a method, for as long as the entry under `stored` has this version."""
 
-    checks: tuple[Check, ...]
+    stored: str
+    record: _KeyRecord
+    version: int
+    lease: NodeLease
     fences: tuple[Fence, ...] = ()
 
-
-class _Ending:
-    """The end of a claim that the Store still has to know of: its final record, or None to delete it."""
-
-    __slots__ = ("claim", "final", "journal", "stored", "until", "version")
-
-    def __init__(
-        self,
-        stored: str,
-        claim: str,
-        version: int | None,
-        final: _KeyRecord | None,
-        *,
-        until: float = -math.inf,
-        journal: tuple[str, ...] = (),
-    ) -> None:
-        self.stored = stored
-        self.claim = claim
-        self.version = version
-        """The version of the claim, or None if the Store has not answered whether it took the claim."""
-        self.final = final
-        self.until = until
-        """Until when a claim that is not in the Store may still appear there."""
-        self.journal = journal
-        """The records of the steps, which nobody needs once the reply is kept."""
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        return (Check(self.stored, self.version),)
 
 
 class Replies:
@@ -148,6 +124,7 @@ class Replies:
         prefix: str,
         *,
         errors: ErrorRegistry,
+        clock: Clock,
         entropy: Entropy,
         retention_s: float = 86400.0,
         claim_s: float = 3.0,
@@ -158,18 +135,10 @@ class Replies:
         self._prefix = prefix
         self._errors = errors
         self._entropy = entropy
-        least_s = store.guarantees.min_lease_s
         self._retention = Retention(store, retention_s)
-        self._claim_s = max(claim_s, least_s)
-        self._time = asyncio.get_running_loop().time
-        self._claims = 0
-        self._claim_lease = 0
-        self._granting = asyncio.Lock()
-        self._endings: deque[_Ending] = deque()
+        self._leases = NodeLeases(store, clock, entropy, claim_s)
         self._running: set[asyncio.Task[bytes]] = set()
         self._background = Background(entropy.random)
-        self._keeper: asyncio.Task[None] | None = None
-        self._closed = False
         self.events: Counter = Counter(
             "coterie_idempotent_calls_total",
             "Calls with an idempotency key: run, replayed, waited for another, refused for other arguments.",
@@ -197,19 +166,15 @@ class Replies:
         stored = self._prefix + name
         digest = method.digest(arguments)
         while True:
-            self._claims += 1  # From now on the lease is renewed.
-            try:
-                claim = _KeyRecord(digest, self._entropy.identifier())
-                version = await self._claim(stored, claim)
-                if version is not None:
-                    self.events.add((method.target, "run"))
-                    execution = self._execution(method, name, Check(stored, version), caller)
-                    running = asyncio.create_task(self._run(stored, claim, version, execution, work))
-                    self._running.add(running)
-                    running.add_done_callback(self._ended)
-                    return await asyncio.shield(running)
-            finally:
-                self._claims -= 1
+            claim = await self._claim(stored, _KeyRecord(digest, self._entropy.identifier()))
+            if claim is not None:
+                self.events.add((method.target, "run"))
+                running = asyncio.create_task(
+                    self._run(claim, self._execution(method, name, claim, caller), work)
+                )
+                self._running.add(running)
+                running.add_done_callback(self._ended)
+                return await asyncio.shield(running)
             record = await self._settled(method, stored, digest)
             if record is not None:
                 self.events.add((method.target, "replayed"))
@@ -222,11 +187,11 @@ class Replies:
         """
         return Execution.called_by(caller, self._store, self.results)
 
-    def _execution(self, method: MethodSpec, name: str, claim: Check, caller: Caller | None) -> Execution:
+    def _execution(self, method: MethodSpec, name: str, claim: _Claim, caller: Caller | None) -> Execution:
         if caller is not None and not method.repeatable:
-            return self.execution_for(replace(caller, checks=(*caller.checks, claim), resent=True))
+            return self.execution_for(replace(caller, checks=(*caller.checks, *claim.checks), resent=True))
         prefix, lease = f"{self._prefix}~{name}/", self._retention.lease
-        journal = Journal(self._store, prefix, owner=_Claimed((claim,)), lease=lease, payloads=self.results)
+        journal = Journal(self._store, prefix, owner=claim, lease=lease, payloads=self.results)
         return Execution(journal, prefix, new=method.repeatable, repeatable=method.repeatable)
 
     def is_kept(self, error: BaseException) -> bool:
@@ -234,75 +199,48 @@ class Replies:
         undone = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
         return not undone and self._errors.find(error) is not None
 
-    @property
-    def pending(self) -> int:
-        """How many claims have ended that the Store does not know of yet."""
-        return len(self._endings)
-
-    async def _claim(self, stored: str, claim: _KeyRecord) -> int | None:
-        """Claim a key and return the version of the claim, or None if there is a record already."""
-        if len(self._endings) >= MAX_ENDINGS:
-            raise Unavailable(
-                f"{len(self._endings)} idempotent calls wait for a store that does not answer",
-                outcome=Outcome.NOT_APPLIED,
-            )
+    async def _claim(self, stored: str, record: _KeyRecord) -> _Claim | None:
+        """Claim a key, or return None if there is a record already."""
         while True:
-            lease = await self._lease_for_claims()
-            put = Put(stored, _encode(claim), lease)
             try:
-                commit = Commit((put,), (), (Check(stored, ABSENT),), relaxed=True)
-                return await self._store.commit(commit)
-            except LeaseLost:
-                self._claim_lease = 0
+                with suppress(LeaseLost):
+                    return await self._claim_under(await self._leases.current(), stored, record)
             except Conflict:
                 return None
-            except asyncio.CancelledError:
-                self._delete_later(stored, claim)
-                raise
             except Unavailable as error:
-                if error.outcome is Outcome.UNKNOWN:
-                    self._delete_later(stored, claim)
-                    error.outcome = Outcome.NOT_APPLIED  # The method did not run.
+                error.outcome = Outcome.NOT_APPLIED  # The method did not run.
                 raise
 
-    def _delete_later(self, stored: str, claim: _KeyRecord) -> None:
-        """Delete a claim that the Store may or may not have taken."""
-        self._end_later(_Ending(stored, claim.claim, None, None, until=self._time() + _LATE_S))
+    async def _claim_under(self, lease: NodeLease, stored: str, record: _KeyRecord) -> _Claim:
+        lease.attach(record.claim, _note_lost)  # From now on the lease is renewed.
+        commit = Commit((Put(stored, _encode(record), lease.id),), (), (Check(stored, ABSENT),), relaxed=True)
+        try:
+            return _Claim(stored, record, await lease.commit(stored, commit), lease)
+        except BaseException:
+            lease.detach(record.claim)
+            raise
 
     async def _run(
-        self,
-        stored: str,
-        claim: _KeyRecord,
-        version: int,
-        execution: Execution,
-        work: Callable[[Execution], Coroutine[Any, Any, bytes]],
+        self, claim: _Claim, execution: Execution, work: Callable[[Execution], Coroutine[Any, Any, bytes]]
     ) -> bytes:
-        self._claims += 1
         try:
             async with asyncio.timeout_at(current().deadline):
                 reply = await work(execution)
-        except BaseException as error:
-            ending = _Ending(stored, claim.claim, version, self._failed(claim, error))
-            if isinstance(error, Exception):
-                if not await self._end(ending) and ending.final is not None:
-                    raise self._not_kept(stored) from error
-                if isinstance(
-                    error, LeaseLost
-                ):  # Of a lock, or of the journal. Neither is the caller's fault.
-                    self._retention.forget()
-            else:  # The task was cancelled, so it cannot wait for the Store.
-                self._end_later(ending)
+        except Exception as error:
+            failure = self._failed(claim.record, error)
+            if not await self._end(claim, failure) and failure is not None:
+                raise self._not_kept(claim.stored) from error
+            if isinstance(error, LeaseLost):  # Of a lock, or of the journal. Neither is the caller's fault.
+                self._retention.forget()
             raise
-        else:
-            final = _KeyRecord(claim.digest, claim.claim, reply, None, save_session())
-            own = execution.pages.prefix.startswith(f"{self._prefix}~{stored[len(self._prefix) :]}/")
-            journal = tuple(sorted(execution.pages.keys)) if own else ()
-            ending = _Ending(stored, claim.claim, version, final, journal=journal)
-            if not await self._end(ending):
-                raise self._not_kept(stored)
-            return reply
-        finally:
-            self._claims -= 1
+        except BaseException:  # The task was cancelled, so it cannot wait for the Store.
+            self._end_later(claim, None)
+            raise
+        final = replace(claim.record, reply=reply, seen=save_session())
+        own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.stored[len(self._prefix) :]}/")
+        if not await self._end(claim, final, sorted(execution.pages.keys) if own else ()):
+            raise self._not_kept(claim.stored)
+        return reply
 
     def _ended(self, running: asyncio.Task[bytes]) -> None:
         self._running.discard(running)
@@ -358,106 +296,52 @@ class Replies:
         assert record.reply is not None  # noqa: S101 - it is kept
         return record.reply
 
-    # Leases, and the end of claims.
+    # The end of claims.
 
-    async def _lease_for_claims(self) -> int:
-        async with self._granting:
-            if not self._claim_lease:
-                self._claim_lease = await self._store.grant(self._claim_s)
-                self._wake()
-            return self._claim_lease
-
-    async def _end(self, ending: _Ending) -> bool:
-        """End a claim, now or later; return whether the Store certainly has the final record."""
+    async def _end(self, claim: _Claim, final: _KeyRecord | None, journal: Sequence[str] = ()) -> bool:
+        """Replace a claim by `final` or delete it, now or later; return whether that is certainly done."""
         try:
-            return await self._try_to_end(ending)
-        except LeaseLost:
-            self._retention.forget()
+            return await self._try_to_end(claim, final, journal)
         except CoterieError as error:
-            _log.warning("the reply of %s is not kept yet: %s", ending.stored, error)
-        self._end_later(ending)
+            _log.warning("the reply of %s is not kept yet: %s", claim.stored, error)
+        self._end_later(claim, final, journal)
         return False
 
-    def _end_later(self, ending: _Ending) -> None:
-        self._endings.append(ending)
-        self._wake()
+    def _end_later(self, claim: _Claim, final: _KeyRecord | None, journal: Sequence[str] = ()) -> None:
+        async def end() -> None:
+            if not claim.lease.ended:  # Otherwise the claim ends with it.
+                await self._try_to_end(claim, final, journal)
 
-    async def _try_to_end(self, ending: _Ending) -> bool:
+        self._background.run("ending an idempotent call", end)
+
+    async def _try_to_end(self, claim: _Claim, final: _KeyRecord | None, journal: Sequence[str]) -> bool:
         """End a claim; return False if it is not in the Store any more. Safe to repeat."""
-        stored, final, version = ending.stored, ending.final, ending.version
-        if version is None:
-            entry = await self._store.get(stored)
-            if entry is None or _read(stored, entry.value).claim != ending.claim:
-                return False
-            version = entry.version
-        check = (Check(stored, version),)
+        ended = False
         with suppress(Conflict):  # Then it has ended already, or its lease has expired.
             if final is None:
-                await self._store.commit(Commit((), (stored,), check, relaxed=True))
-                return True
-            lease = await self._retention.lease()
-            journal = ending.journal[: fitting(self._store, reserve=2)]  # The others vanish with their lease.
+                await self._store.commit(Commit((), (claim.stored,), claim.checks, relaxed=True))
+            else:
+                try:
+                    await self._keep(claim, final, journal)
+                except TooLarge as error:
+                    await self._keep(claim, _without_reply(final, error), journal)
+            ended = True
+        claim.lease.detach(claim.record.claim)
+        return ended
+
+    async def _keep(self, claim: _Claim, final: _KeyRecord, journal: Sequence[str]) -> None:
+        put = Put(claim.stored, _encode(final), await self._retention.lease())
+        steps = tuple(journal[: fitting(self._store, reserve=2)])  # The others vanish with their lease.
+        try:
             # If the reply is lost with the power of the machine, the steps in the journal make it again.
-            relaxed = bool(journal)
-            try:
-                put = Put(stored, _encode(final), lease)
-                await self._store.commit(Commit((put,), journal, check, relaxed=relaxed))
-            except TooLarge as error:
-                short = Put(stored, _encode(_without_reply(final, error)), lease)
-                await self._store.commit(Commit((short,), journal, check, relaxed=relaxed))
-            return True
-        return False
-
-    def _wake(self) -> None:
-        if not self._closed and (self._keeper is None or self._keeper.done()):
-            self._keeper = self._background.run("keeping the claims of idempotent calls", self._keep)
-
-    async def _keep(self) -> None:
-        """Renew the lease of the claims and end those that have to end, for as long as there are any."""
-        while True:
-            await self._settle()
-            if not self._claims and not self._endings and not self._claim_lease:
-                return
-            await asyncio.sleep(self._claim_s / 4)
-            if not self._claim_lease:
-                continue
-            if not self._claims and not self._endings:
-                self._claim_lease = 0  # Nothing is claimed, so it may expire.
-                continue
-            try:
-                await self._store.renew(self._claim_lease)
-            except LeaseLost:
-                _log.warning(
-                    "the lease of idempotent calls under way was lost: duplicates may run them again"
-                )
-                self._claim_lease = 0
-            except CoterieError as error:
-                _log.warning("could not renew the lease of idempotent calls under way: %s", error)
-
-    async def _settle(self) -> None:
-        """End the claims that have to end, but leave time to renew the lease."""
-        until = self._time() + self._claim_s / 4
-        for _ in range(len(self._endings)):
-            ending, failing = self._endings[0], False
-            try:
-                over = await self._try_to_end(ending) or self._time() >= ending.until
-            except LeaseLost:
-                self._retention.forget()
-                over = False
-            except CoterieError:
-                failing, over = True, False
-            self._endings.popleft()
-            if not over:
-                self._endings.append(ending)
-            if failing or self._time() >= until:
-                return
+            await self._store.commit(Commit((put,), steps, claim.checks, relaxed=bool(steps)))
+        except LeaseLost:
+            self._retention.forget()
+            raise
 
     async def release(self) -> None:
         """Give up all claims, so that duplicates on other nodes need not wait for the lease to expire."""
-        lease, self._claim_lease = self._claim_lease, 0
-        if lease:
-            with suppress(CoterieError):  # Then it expires.
-                await self._store.revoke(lease)
+        await self._leases.release()
 
     async def drain(self, timeout_s: float) -> None:
         """Wait for the methods that are still running although their callers have left."""
@@ -466,9 +350,13 @@ class Replies:
 
     async def close(self) -> None:
         """Cancel what is running, without telling the Store. Idempotent."""
-        self._closed = True
+        await self._leases.close()
         await cancel_and_wait(tuple(self._running))
         await self._background.stop()
+
+
+def _note_lost(reason: str) -> None:
+    _log.warning("an idempotent call has lost its claim, so a duplicate may run it again: %s", reason)
 
 
 def _without_reply(final: _KeyRecord, error: TooLarge) -> _KeyRecord:

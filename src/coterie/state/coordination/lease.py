@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 
 from ...kernel.executions import Execution, Section
+from ...kernel.node_lease import NodeLease
 from ...ports.store import Check, Fence
-from .node_lease import NodeLease
 
 __all__ = ["Lease"]
 

@@ -16,6 +16,7 @@ import msgspec
 from ...calls.resilience.stepping import within
 from ...errors import Conflict, DeadlineExceeded, InvalidArgument, LeaseLost, Outcome, Overloaded, Unavailable
 from ...kernel.names import quoted
+from ...kernel.node_lease import NodeLease, NodeLeases
 from ...kernel.telemetry.tracing import Span
 from ...ports.background import backoff_s
 from ...ports.clock import Clock
@@ -24,7 +25,6 @@ from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
-from .node_lease import NodeLease, NodeLeases
 from .sections import end_section
 
 __all__ = ["QueueSpec", "Queues", "held"]

@@ -21,6 +21,7 @@ from ...kernel.clock import ClusterClock
 from ...kernel.commits import erase
 from ...kernel.executions import Again, Execution, Failed, Journal, RetryPolicy, Supervisor, is_outage
 from ...kernel.names import quoted
+from ...kernel.node_lease import NodeLease
 from ...kernel.sessions.session import Sessions
 from ...kernel.table import Table
 from ...kernel.telemetry.logs import redact, unexpected
@@ -32,7 +33,6 @@ from ...ports.store import ABSENT, Batch, Check, Commit, Put
 from ...state.coordination.coordination import Coordination, bound
 from ...state.coordination.lease import Lease
 from ...state.coordination.names import checked_name
-from ...state.coordination.node_lease import NodeLease
 from .cron import Schedule, due
 from .machine import (
     Decided,

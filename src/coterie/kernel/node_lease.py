@@ -1,7 +1,7 @@
 """A node's lease for all that it holds and waits for.
 
-One lease serves all locks of a node, so a free lock costs one commit. It is granted when the node first asks
-for a lock, and given back when the node has held nothing for a while.
+One lease serves all locks of a node, or all its claims of idempotency keys, so taking one costs one commit.
+It is granted when the node first asks for one, and given back when the node has held nothing for a while.
 
 A commit without an answer may still reach the Store later, so looking whether its entry is there proves
 nothing. The node therefore uses that lease for nothing new, and revokes it as soon as it holds nothing else
@@ -18,13 +18,13 @@ from typing import TypeVar
 
 import msgspec
 
-from ...errors import Conflict, CoterieError, LeaseLost, NotRunning, Outcome, outcome_of
-from ...kernel import StoreLease
-from ...kernel.commits import fitting
-from ...ports.background import Background, wait_at_most
-from ...ports.clock import Clock
-from ...ports.entropy import Entropy
-from ...ports.store import Check, Commit, Store, version_of
+from ..errors import Conflict, CoterieError, LeaseLost, NotRunning, Outcome, outcome_of
+from ..ports.background import Background, wait_at_most
+from ..ports.clock import Clock
+from ..ports.entropy import Entropy
+from ..ports.store import Check, Commit, Put, Store, version_of
+from .commits import fitting
+from .leases import StoreLease
 
 __all__ = ["NodeLease", "NodeLeases"]
 
@@ -54,8 +54,8 @@ class NodeLease:
         self._lease = lease
         self._members: dict[str, _Member] = {}
         self._deleting: set[str] = set()
-        self._unconfirmed: set[str] = set()
-        """Keys of commits without an answer. Their entries may appear for as long as the lease lives."""
+        self._unconfirmed: list[Put] = []
+        """Writes of commits without an answer. Their entries may appear for as long as the lease lives."""
         self._wake = asyncio.Event()
         self._timer = self._expire_later()
 
@@ -77,7 +77,7 @@ class NodeLease:
         except BaseException as error:
             if outcome_of(error) is Outcome.UNKNOWN:
                 self.usable = False
-                self._unconfirmed.add(key)
+                self._unconfirmed += [put for put in commit.puts if put.key == key]
                 self._wake.set()
             raise
 
@@ -183,12 +183,12 @@ class NodeLease:
         while keys := sorted(self._deleting)[: fitting(self._store)]:
             await self._store.commit(Commit((), tuple(keys)))
             self._deleting.difference_update(keys)
-        for key in sorted(self._unconfirmed):
-            entry = await self._store.get(key)
-            # An entry under another lease is that of a later attempt.
-            if entry is not None and entry.lease == self.id:
+        for put in tuple(self._unconfirmed):
+            entry = await self._store.get(put.key)
+            # An entry with another value or lease is that of another attempt.
+            if entry is not None and (entry.value, entry.lease) == (put.value, self.id):
                 with suppress(Conflict):
-                    await self._store.commit(Commit((), (key,), (Check(key, entry.version),)))
+                    await self._store.commit(Commit((), (put.key,), (Check(put.key, entry.version),)))
 
 
 class NodeLeases:
@@ -229,7 +229,7 @@ class NodeLeases:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise NotRunning("this node is leaving; it takes no more locks")
+            raise NotRunning("this node is leaving; it takes no more locks or idempotent calls")
 
     async def release(self) -> None:
         """Give everything back: what this node held is free when this returns."""
