@@ -14,6 +14,7 @@ from coterie import Unavailable
 from coterie.engines.memory.store import MemoryStore
 from coterie.kernel import clock
 from coterie.kernel.clock import ClusterClock
+from coterie.kernel.executions import PLAIN
 from coterie.ports.store import ABSENT, Check, Commit, Entry, Put
 from coterie.state.strong import caches, counters, index_records, transactions
 from coterie.state.strong.draft import Draft
@@ -165,10 +166,7 @@ def drop_deadlines(patch: pytest.MonkeyPatch) -> None:
 @safeguard("additions are steps")
 def add_again(patch: pytest.MonkeyPatch) -> None:
     """An execution that runs again adds to a counter again."""
-
-    async def no_step(_: str) -> None: ...
-
-    patch.setattr(counters, "current_step", no_step)
+    patch.setattr(counters, "begin_step", lambda *_: PLAIN)
 
 
 @safeguard("bound of caches")

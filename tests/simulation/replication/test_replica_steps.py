@@ -79,20 +79,20 @@ class Interrupted:
         self.site, self.app, self.host = site, App("shop"), ""
         self.counts = self.app.map("counts", Counter, consistency="eventual")
         self.events = self.app.topic("events", str, partitions=1)
-        record = Once._record
+        write = Once._write
 
-        async def hang(once: Once, step: Any, result: bytes, outcome: Outcome) -> None:
-            if self.host or outcome is Outcome.NOT_APPLIED:
-                await record(once, step, result, outcome)
-            if not self.host and stored == (outcome is Outcome.UNKNOWN):
+        async def hang(*given: Any, **named: Any) -> Any:
+            entries = await write(*given, **named) if self.host or stored else None
+            if not self.host:
                 self.host = socket.gethostname()
                 await asyncio.Event().wait()
+            return entries
 
         @self.events.subscribe(group="count")
         async def count(key: str) -> None:
             await self.counts.update(key, Counter.add)
 
-        monkeypatch.setattr(Once, "_record", hang)
+        monkeypatch.setattr(Once, "_write", hang)
 
     async def begin(self, hosts: str) -> None:
         await self.site.start(hosts, self.app)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -54,7 +54,9 @@ def numbers(home: Home) -> StrongMap[int]:
 
 
 @pytest.fixture(autouse=True)
-def _inside(home: Home) -> None:
+def _inside(home: Home) -> Iterator[None]:
     # Fixtures that are not async share the test's context only if the test sets it: done here by
-    # setting it for the whole thread, which ends with the test.
-    CURRENT.set(Call("test", home.bindings))
+    # setting it for the whole thread, until the test ends.
+    token = CURRENT.set(Call("test", home.bindings))
+    yield
+    CURRENT.reset(token)

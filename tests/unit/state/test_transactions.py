@@ -12,6 +12,7 @@ from safeguards import without
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, InvalidArgument, Outcome, Unavailable
 from coterie.kernel import Attempts
+from coterie.kernel.executions import within_scope
 from coterie.ports.store import Check, Commit, Entry, Fence
 from coterie.state.strong import StrongMap, Transaction, Transactional
 
@@ -19,6 +20,12 @@ from coterie.state.strong import StrongMap, Transaction, Transactional
 @pytest.fixture
 def accounts(home: Any) -> StrongMap[int]:
     return home.add(StrongMap("accounts", int))
+
+
+async def put_meanwhile(mapping: StrongMap[int], key: str, value: int) -> None:
+    """Write as somebody else would while a transaction runs. The transaction itself may not."""
+    with within_scope(None):
+        await mapping.put(key, value)
 
 
 def transfer_in(accounts: StrongMap[int]) -> Transactional[[str, str, int], None]:
@@ -59,7 +66,7 @@ async def test_a_transaction_sees_its_own_writes_and_one_value_of_others(account
     async def look(txn: Transaction) -> list[int | None]:
         seen = [await txn.get(accounts, "a")]
         if len(attempts) == 0:
-            await accounts.put("a", 2)
+            await put_meanwhile(accounts, "a", 2)
         attempts.append(1)
         seen.append(await txn.get(accounts, "a"))
         txn.put(accounts, "a", 5)
@@ -88,7 +95,7 @@ async def test_reads_of_one_key_at_once_see_one_value_and_the_commit_checks_it(
         if reads <= 2:  # Both are asked for before either has its answer.
             await both.wait()
             if not first:
-                await accounts.put("a", 2)
+                await put_meanwhile(accounts, "a", 2)
         return await get(key)
 
     monkeypatch.setattr(store, "get", slow_second)
@@ -152,8 +159,8 @@ def torn_reader(accounts: StrongMap[int]) -> Transactional[[], int]:
     async def read(txn: Transaction) -> int:
         a = await txn.get(accounts, "a", 0)
         for _ in turns:
-            await accounts.put("a", 1)
-            await accounts.put("b", 1)
+            await put_meanwhile(accounts, "a", 1)
+            await put_meanwhile(accounts, "b", 1)
         b = await txn.get(accounts, "b", 0)
         if a != b:
             raise AssertionError(f"{a} and {b} were never there together")
@@ -293,7 +300,7 @@ async def test_a_transaction_takes_the_first_of_a_range_even_if_an_earlier_one_c
     async def take(txn: Transaction) -> str:
         (first,) = await txn.scan(waiting)
         if not seen:
-            await waiting.put("a", 2)
+            await put_meanwhile(waiting, "a", 2)
         seen.append(first.key)
         txn.delete(waiting, first.key)
         return first.key
