@@ -8,18 +8,18 @@ from typing import Any
 
 import pytest
 
-from coterie.work.actors import client, host, recovery
+from coterie.work.actors import client, host
 from coterie.work.actors.activation import Activation
-from coterie.work.actors.intents import Intent
 from coterie.work.actors.mailbox import Mailbox
 from coterie.work.actors.placement import Placement
-from coterie.work.actors.records import PARTITIONS, derived_id
+from coterie.work.actors.records import PARTITIONS
 from coterie.work.actors.resources import Resources
 from coterie.work.actors.saving import Saver
 from coterie.work.actors.stored import OwnedPartition
 from coterie.work.actors.turns import Turn
 
 from .switches import safeguard
+from .wrapping import around, nothing
 
 
 @safeguard("actors: one owner")
@@ -94,7 +94,7 @@ def save_no_reply(patch: pytest.MonkeyPatch) -> None:
 @safeguard("actors: recording the message")
 def record_no_intent(patch: pytest.MonkeyPatch) -> None:
     """Only its caller knows of a message that has had an outside effect."""
-    patch.setattr(Turn, "must_record", False)
+    patch.setattr(Turn, "prepare_intent", nothing)
 
 
 @safeguard("actors: looking for an unfinished message")
@@ -112,24 +112,11 @@ def overtake_unfinished_messages(patch: pytest.MonkeyPatch) -> None:
 @safeguard("actors: a passing error does not end the message")
 def end_at_any_error(patch: pytest.MonkeyPatch) -> None:
     """A message ends at its deadline, although it has had an outside effect."""
-    patch.setattr(Intent, "survives", lambda *_: False)
 
-
-@safeguard("actors: no repeat without the journal")
-def repeat_without_a_journal(patch: pytest.MonkeyPatch) -> None:
-    """A message runs again after its journal has expired."""
-    patch.setattr(recovery, "_has_journal", lambda *_: True)
-
-
-@safeguard("actors: calls in any order")
-def count_calls_together(patch: pytest.MonkeyPatch) -> None:
-    """The key of a call depends on how many calls to other targets came before it."""
-    key = Turn.key
-
-    def by_position(turn: Turn, target: str) -> str:
-        return derived_id(key(turn, target), len(turn.calls or ()))
-
-    patch.setattr(Turn, "key", by_position)
+    @around(patch, Turn, "conclude")
+    async def never_unfinished(conclude: Any, turn: Turn, error: BaseException) -> tuple[BaseException, bool]:
+        await conclude(turn, error)
+        return RuntimeError(repr(error)), False
 
 
 @safeguard("actors: a duplicate is no deadlock")

@@ -163,13 +163,7 @@ def ignore_silent_assistants(patch: pytest.MonkeyPatch) -> None:
 def ignore_failed_assistants(patch: pytest.MonkeyPatch) -> None:
     """An event is handled again if the commit of the node that has handled it for the owner got no answer."""
     result = delegation._Result
-    ask = delegation.ask
-
-    async def without_records(*given: Any, **named: Any) -> Any:
-        answer: Any = await ask(*given, **named)
-        return result(set(), answer.outcome, answer.error, answer.trace)
-
-    patch.setattr(delegation, "ask", without_records)
+    patch.setattr(delegation, "_Result", lambda _records, *rest: result(set(), *rest))
 
 
 # A group's progress.

@@ -78,7 +78,7 @@ def _print_reminders(found: list[ReminderSummary], _: object = None) -> None:
             {
                 "actor": _name(each),
                 "reminder": each.name,
-                "due": due,
+                "due": ("parked", "yellow") if each.parked else due,
                 "every_s": each.every_s,
                 "failures": failures,
             }

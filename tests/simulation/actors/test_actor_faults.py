@@ -38,8 +38,8 @@ def test_a_fault_at_every_commit(fault: Fault) -> None:
         fault_at(number + 1, fault)
 
 
-def test_a_message_with_two_outside_effects_takes_at_most_four_commits() -> None:
-    assert fault_at(0, ("lost", 0)) <= 2 * 4  # The message, and its reminder.
+def test_a_message_with_two_outside_effects_takes_at_most_five_commits() -> None:
+    assert fault_at(0, ("lost", 0)) <= 2 * 5  # The message, and its reminder. A call is recorded first.
 
 
 def a_nested_call_is_not_repeated() -> None:

@@ -247,9 +247,8 @@ async def test_a_failing_reminder_is_reported_and_retried() -> None:
         c.broken.add("x")
         await outcomes(c.pad("a").later("x", 0), c.pad("b").later("x", 0))
         await asyncio.sleep(20)
-        assert [(r.failures, r.error) for r in await admin.reminders(runtime, failing=True)] == [
-            (6, "Refused")
-        ] * 2
+        failing = await admin.reminders(runtime, failing=True)
+        assert [(each.failures, each.error) for each in failing] == [(c.seen.count("x") // 2, "Refused")] * 2
         assert "reminders_failing" in {each.check for each in (await doctor(runtime)).findings}
         await admin.cancel_reminder(runtime, "Pad", "b", "_ring")
         assert runtime.status()["actors"]["failing_reminders"] == 1

@@ -96,8 +96,8 @@ class Bank(ActorCluster):
                 self.remind(self.pay, route, after_s=0)
 
             async def share(self, keys: list[str]) -> None:
-                while keys:  # It changes its argument, and calls in another order after the error.
-                    await account(keys.pop(0 if errors else -1)).deposit(1)
+                while keys:  # It changes its argument.
+                    await account(keys.pop()).deposit(1)
                     self.state -= 1
                 if errors:
                     raise errors.pop()
@@ -172,24 +172,22 @@ async def test_a_call_that_took_effect_does_not_fail_with_its_actors_activation(
 
 
 @virtual
-async def test_a_reminder_that_keeps_failing_blocks_the_actor_only_once(caplog: Any) -> None:
+async def test_a_reminder_waits_out_an_outage_and_keeps_its_actor() -> None:
     async with Bank(recovery_attempts=3) as c:
         c.errors += [Unavailable("down") for _ in range(999)]
         await c.ann.pay_later("map")
         await asyncio.sleep(20)
-        assert caplog.text.count("gives up") == 1
+        with pytest.raises(CoterieError), deadline(5):
+            await c.ann.deposit(1)
         c.errors.clear()
-        await asyncio.sleep(30)
         assert await c.settled() == (0, 5)
 
 
-@pytest.mark.parametrize("diverges", [False, True])
 @virtual
-async def test_a_message_that_skips_its_earlier_write_is_reported(diverges: bool, caplog: Any) -> None:
+async def test_a_message_that_reads_what_it_then_writes_takes_the_same_path_again() -> None:
     async with Bank() as c:
-        await (c.crash_during(c.ann.pay_first) if diverges else c.crash_during(c.ann.pay, "map"))
-        await c.settled()
-        assert ("took another path" in caplog.text) is diverges
+        await c.crash_during(c.ann.pay_first)
+        assert await c.settled() == (0, 5)
 
 
 @virtual
@@ -212,13 +210,12 @@ def test_a_fault_at_every_commit_of_a_message_whose_deadline_passes(fault: Fault
 
 
 @virtual
-async def test_it_is_finished_after_an_outage_unless_its_journal_has_expired() -> None:
-    for outage_s, expected in ((3600, (0, 5)), (2 * 86400, (5, 10))):
-        async with Bank(1) as c:
-            await c.crash_during(c.ann.pay, "actor")
-            await asyncio.sleep(outage_s)
-            await c.add()
-            assert await c.settled() == expected
+async def test_it_is_finished_after_an_outage_of_any_length() -> None:
+    async with Bank(1) as c:
+        await c.crash_during(c.ann.pay, "actor")
+        await asyncio.sleep(30 * 86400)
+        await c.add()
+        assert await c.settled() == (0, 5)
 
 
 @virtual
@@ -239,11 +236,8 @@ async def test_an_error_of_the_program_ends_the_message() -> None:
         assert (await c.settled(), len(c.payers)) == ((5, 10), 1)
 
 
-@pytest.mark.parametrize("cancelled", [False, True])
 @virtual
-async def test_a_message_that_keeps_failing_is_reported_and_then_given_up(
-    cancelled: bool, caplog: Any
-) -> None:
+async def test_a_message_that_meets_outages_is_reported_and_can_be_ended() -> None:
     async with Bank(recovery_attempts=5) as c:
         c.errors += [Unavailable("down", outcome=Outcome.NOT_APPLIED) for _ in range(99)]
         with deadline(1):
@@ -251,10 +245,8 @@ async def test_a_message_that_keeps_failing_is_reported_and_then_given_up(
         assert error.outcome is Outcome.UNKNOWN
         await asyncio.sleep(1)
         [failing] = await admin.reminders(c.nodes[0].runtime, failing=True)
-        if cancelled:
-            await admin.cancel_reminder(c.nodes[0].runtime, "Account", c.ann.key, failing.name)
-        await c.settled()
-        assert ("gives up on Account.pay(route) after 5 attempts" in caplog.text) is not cancelled
+        await admin.cancel_reminder(c.nodes[0].runtime, "Account", c.ann.key, failing.name)
+        assert await c.settled() == (5, 10)
         await c.ann.deposit(1)
 
 
@@ -276,8 +268,6 @@ MUTANTS = {
     "looking for an unfinished message": lambda: test_a_message_outlives_its_node_and_its_caller("map"),
     "the unfinished message is first": lambda: test_no_other_message_overtakes_it("pay"),
     "a passing error does not end the message": lambda: impatient_caller(0, ("slow", 0)),
-    "no repeat without the journal": test_it_is_finished_after_an_outage_unless_its_journal_has_expired,
-    "calls in any order": test_a_duplicate_gets_the_reply_of_the_finished_message,
     "a duplicate is no deadlock": test_a_call_that_took_effect_is_not_refused_as_a_deadlock,
 }
 

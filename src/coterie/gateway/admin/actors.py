@@ -6,14 +6,15 @@ from typing import Annotated
 
 import msgspec
 
-from ...errors import NotFound
+from ...errors import Conflict, NotFound
 from ...kernel import Runtime, read_all
 from ...kernel.members import members_of
 from ...kernel.names import unquoted
 from ...kernel.reading import pages
-from ...ports.store import Commit, version_of
+from ...ports.store import Entry, version_of
 from ...work.actors import ActorSpec
 from ...work.actors.facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
+from ...work.actors.parked import end, resume
 from ...work.actors.records import PARTITIONS, group_keys, partition_of, read_reminder
 from .registry import Cli, action, find, query
 from .values import Limit, Tenant, for_tenant, json_of, shown
@@ -28,6 +29,7 @@ __all__ = [
     "actors",
     "cancel_reminder",
     "reminders",
+    "resume_reminder",
 ]
 
 
@@ -61,6 +63,10 @@ class ReminderSummary(msgspec.Struct, frozen=True):
     every_s: float | None
     failures: int
     error: str
+    parked: bool
+    """Whether it has given up, and waits for a person."""
+    outages: int
+    """How many attempts in a row have met an outage."""
 
 
 class ActorDetail(msgspec.Struct, frozen=True):
@@ -132,7 +138,7 @@ async def reminders(
     """List the first reminders that a scan finds: of all actors, or of those of the type NAME.
 
     Options:
-        --failing: Only those whose last attempt failed.
+        --failing: Only those whose last attempt failed, and those that are parked.
 
     Examples:
         coterie actors reminders examples/auction.py --failing
@@ -146,27 +152,59 @@ async def reminders(
 @action(
     "actors cancel-reminder",
     title="Cancel the reminder {reminder} of {name}[{key!r}]?",
-    consequence="It does not run again unless the actor sets it again.",
+    consequence="It does not run again unless the actor sets it again. "
+    "An unfinished message keeps the effects that it has had, and its state is not saved.",
     done="The reminder was cancelled.",
     json=lambda given: {"cancelled": given.reminder},
 )
 async def cancel_reminder(
     runtime: Runtime, name: str, key: str, reminder: str, *, tenant: Tenant = None
 ) -> None:
-    """Cancel REMINDER of the actor KEY of the type NAME.
+    """Cancel REMINDER of the actor KEY of the type NAME, or end its `unfinished-message`.
 
     Examples:
         coterie actors cancel-reminder examples/auction.py Auction vase _close
     """
     spec = _spec(runtime, name)
+    entry = await _stored(runtime, spec, key, reminder, tenant)
+    await end(runtime, spec, entry)
+    await EDITED.ask_all(runtime, entry.key)
+
+
+@action(
+    "actors resume-reminder",
+    title="Resume {reminder} of {name}[{key!r}]?",
+    consequence="Unless the cause is fixed, it is parked again. With a restart, it repeats its effects.",
+    done="It runs again.",
+    json=lambda given: {"resumed": given.reminder},
+)
+async def resume_reminder(
+    runtime: Runtime, name: str, key: str, reminder: str, *, tenant: Tenant = None, restart: bool = False
+) -> None:
+    """Let the parked REMINDER of the actor KEY of the type NAME continue, or its `unfinished-message`.
+
+    Options:
+        --restart: Forget what it has done so far, so that it does all of it again.
+
+    Examples:
+        coterie actors resume-reminder examples/auction.py Auction vase _close
+    """
+    spec = _spec(runtime, name)
+    entry = await _stored(runtime, spec, key, reminder, tenant)
+    if not read_reminder(entry.value).parked:
+        raise Conflict(f"{reminder!r} of {name}[{key!r}] is not parked", hint="it is retried by itself")
+    await resume(runtime.ports.store, spec, entry, restart=restart)
+    await EDITED.ask_all(runtime, entry.key)
+
+
+async def _stored(runtime: Runtime, spec: ActorSpec, key: str, reminder: str, tenant: str | None) -> Entry:
     with for_tenant(tenant):
-        stored = spec.keys.reminder(spec.path(key), reminder)
-    if await runtime.ports.store.get(stored) is None:
+        entry = await runtime.ports.store.get(spec.keys.reminder(spec.path(key), reminder))
+    if entry is None:
         raise NotFound(
-            f"{name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"
+            f"{spec.name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"
         )
-    await runtime.ports.store.commit(Commit((), (stored,)))
-    await EDITED.ask_all(runtime, stored)
+    return entry
 
 
 def _spec(runtime: Runtime, name: str) -> ActorSpec:
@@ -188,10 +226,11 @@ async def _reminders(
             if (each := read_reminder(entry.value)).failures or not failing:
                 tenant, key = spec.split(each.path)
                 name = unquoted(entry.key.rpartition("/")[2])
-                timing = each.next_attempt, each.every_s
-                found.append(
-                    ReminderSummary(spec.name, key, tenant, name, *timing, each.failures, each.error)
-                )
+                summary = ReminderSummary(
+                    spec.name, key, tenant, name, each.next_attempt, each.every_s,
+                    each.failures, each.error, each.parked, each.outages,
+                )  # fmt: skip
+                found.append(summary)
         if len(found) >= limit:
             break
     return found[:limit]

@@ -156,7 +156,7 @@ function reminderTable(reminders) {
     [
       ["Reminder", ({ name, every_s }) => [name, every_s && faint(` every ${duration(every_s)}`)], "wrap"],
       ["Actor", opener, "wrap wide"],
-      ["Due", ({ due }) => moment(due)],
+      ["Due", ({ due, parked }) => (parked ? badge("need", "Parked") : moment(due))],
       [
         "Failures",
         ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")),
@@ -164,8 +164,13 @@ function reminderTable(reminders) {
       ],
       [
         "Actions",
-        ({ type: name, key, tenant, name: reminder }) =>
-          actionButton("Cancel", "cancel_reminder", { name, key, reminder, tenant: tenant || null }),
+        ({ type: name, key, tenant, name: reminder, parked }) => {
+          const which = { name, key, reminder, tenant: tenant || null };
+          return row(
+            parked && actionButton("Resume", "resume_reminder", which),
+            actionButton("Cancel", "cancel_reminder", which),
+          );
+        },
         "controls",
       ],
     ],

@@ -23,7 +23,7 @@ from ...errors import (
     Overloaded,
     outcome_of,
 )
-from ...kernel.executions import EFFECT, StepRecord, is_cancelled, is_panic, read_record
+from ...kernel.executions import EFFECT, StepRecord, is_cancelled, is_outage, is_panic, read_record
 from ...kernel.sessions.session import Sessions
 from ...ports.context import CURRENT, Call, Metadata, Principal, load_session, save_session
 from ...ports.store import ABSENT, Entry, Put, version_of
@@ -32,7 +32,7 @@ from .detector import DeadlockDetector
 from .effects import Timer
 from .mailbox import Mailbox
 from .records import REPLY, Interrupted, Moved, Reply, encode, read_reply
-from .recovery import Unfinished, find_unfinished
+from .recovery import Unfinished, count_failure, find_unfinished
 from .saving import Saver
 from .stored import StoredActor
 from .turns import Turn
@@ -231,7 +231,7 @@ class Activation:
         resources, spec, unfinished = self._resources, self._resources.spec, None
         if self.actor.partition.may_be_unfinished(self.actor.path):
             record = await self.actor.get(self.actor.unfinished_key)
-            unfinished = None if self._ended else await find_unfinished(self.actor, record)
+            unfinished = None if self._ended else await find_unfinished(self.actor, record, turn.id)
         entry = await self.actor.get(self.actor.key)
         if self._ended:
             raise self._moved()
@@ -295,7 +295,7 @@ class Activation:
 
     def _stage(self, turn: Turn, state: bytes, reply: bytes) -> None:
         """Hand the effects of a turn to the saver."""
-        turn.finish_intent()
+        turn.clean_up()
         effects, newer = turn.effects, self._newer
         writes = {} if effects is None else effects.writes
         deleted = effects is not None and effects.initial is not None
@@ -333,11 +333,15 @@ class Activation:
         if not saved:
             self.passivate("failed")
 
-    def _interrupt(self, turn: Turn, error: BaseException) -> NoReturn:
+    async def _interrupt(self, turn: Turn, error: BaseException) -> NoReturn:
         """Leave a turn to the next activation, and raise what its caller should see."""
         if turn.resumed:
             raise error
-        self.passivate("failed")
+        try:
+            if not is_outage(error) and not is_cancelled():
+                await count_failure(turn, error)
+        finally:
+            self.passivate("failed")
         if isinstance(error, asyncio.CancelledError) and is_cancelled():
             raise error
         raise Interrupted(f"{self.actor.name} has yet to finish the message: {error!r}") from error
@@ -350,12 +354,13 @@ class Activation:
         except asyncio.CancelledError as cancelled:
             error, is_unfinished = cancelled, turn.intent is not None and turn.intent.sent
         if is_unfinished:
-            self._interrupt(turn, error)
+            await self._interrupt(turn, error)
         if is_panic(error):
             error = RuntimeError(f"{turn.method.spec.target} has raised {error!r}")
         if not isinstance(error, Exception):
             raise error
-        turn.finish_intent()
+        if turn.intent is not None and turn.intent.sent:
+            turn.clean_up()
         writes = turn.open_effects().writes
         is_answer = errors.find(error) and outcome_of(error) is Outcome.UNKNOWN and (writes or not turn.first)
         if turn.replies and (is_answer or turn.has_effects):

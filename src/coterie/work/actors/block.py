@@ -78,7 +78,8 @@ class ActorBlock(Block):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return config.replies_s if entry.key.startswith(f"{app}/actor/reply/") else 0.0
+        kept = f"{app}/actor/reply/", f"{app}/actor/step/"
+        return config.replies_s if entry.key.startswith(kept) else 0.0
 
     async def open(self) -> None:
         runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
@@ -221,8 +222,10 @@ class ActorBlock(Block):
             activation = host.active.get(stored.removeprefix(host.spec.keys.states))
             if activation is not None and activation.actor.key == stored:
                 activation.reload()
-            for partition in host.partitions.values():
-                partition.reminders.failing.discard(stored)
+            for number, partition in host.partitions.items():
+                if stored.startswith(host.spec.keys.reminders_in(number)):
+                    partition.reminders.failing.discard(stored)
+                    partition.owned.agenda.expect(stored, 0.0)
 
     def queues(self) -> Iterable[Usage]:
         for name, host in self.hosts.items():

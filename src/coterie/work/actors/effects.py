@@ -61,11 +61,9 @@ class Effects:
         effects.check = Check(entry.key, entry.version)
         if reminder.every_s is None:
             effects.writes[entry.key] = None
-        else:  # Skip the periods that were missed.
-            periods = 1 + (actor.resources.clock.time() - reminder.due) // reminder.every_s
-            due, sealed = reminder.due + max(1, periods) * reminder.every_s, actor.seal(body)
-            following = replace(reminder, body=sealed, due=due, failures=0, retry_at=0.0, error="")
-            effects.set_reminder(entry.key, following)
+        else:
+            following = reminder.following(actor.resources.clock.time())
+            effects.set_reminder(entry.key, replace(following, body=actor.seal(body)))
         return effects
 
     def remind(

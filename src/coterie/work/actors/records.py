@@ -10,7 +10,6 @@ actor/step/<message id>/...                      the pages of a message's execut
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Callable
 from zlib import crc32
 
@@ -23,6 +22,7 @@ from ...kernel.names import quoted
 from ...kernel.partitions.keys import GroupKeys
 from ...ports.codec import record_decoder
 from ...ports.context import Caller, Principal
+from ...ports.store import Entry
 
 __all__ = [
     "PARTITIONS",
@@ -38,6 +38,7 @@ __all__ = [
     "derived_id",
     "encode",
     "group_keys",
+    "is_intent",
     "partition_of",
     "read_message",
     "read_reminder",
@@ -109,6 +110,8 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The causal context in which it was set."""
     parked: bool = False
     """Whether it has given up, and waits for a person. A parked message keeps its actor."""
+    outages: int = 0
+    """How many attempts in a row have met an outage."""
 
     @property
     def turn_id(self) -> str:
@@ -117,8 +120,8 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def next_attempt(self) -> float:
-        """When to run it."""
-        return math.inf if self.parked else max(self.due, self.retry_at)
+        """When to run it, unless it is parked."""
+        return max(self.due, self.retry_at)
 
     def after(self, verdict: Again | Failed, now: float) -> Reminder:
         """Return it as operators should see it after a failed attempt.
@@ -131,13 +134,25 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
             error=type(verdict.error).__name__ if verdict.error else self.error,
             retry_at=now + verdict.pause_s if isinstance(verdict, Again) else 0.0,
             parked=isinstance(verdict, Failed),
+            outages=verdict.tries.outages,
         )
+
+    def following(self, now: float) -> Reminder:
+        """Return the next run of a periodic reminder. Periods that were missed are skipped."""
+        assert self.every_s is not None  # noqa: S101 - the caller has looked
+        due = self.due + max(1, 1 + (now - self.due) // self.every_s) * self.every_s
+        return Reminder(self.id, self.path, self.target, self.body, due, self.every_s, seen=self.seen)
 
 
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
 read_message: Callable[[bytes], Message] = record_decoder(Message, "an unfinished message of an actor")
 read_reply: Callable[[bytes], Reply] = record_decoder(Reply, "the reply of an actor")
 read_reminder: Callable[[bytes], Reminder] = record_decoder(Reminder, "a reminder of an actor")
+
+
+def is_intent(entry: Entry) -> bool:
+    """Return whether an entry among the reminders is the record of an unfinished message."""
+    return entry.key.endswith(f"/{UNFINISHED}")
 
 
 def partition_of(path: str) -> int:
@@ -170,6 +185,10 @@ class ActorKeys:
     def reminders_in(self, partition: int) -> str:
         """Return the prefix of a partition's reminders."""
         return f"{self.reminders}{partition:02}/"
+
+    def journal(self, id_: str) -> str:
+        """Return the prefix of the pages of a message."""
+        return f"{self.steps}{id_}/"
 
     def reminder(self, path: str, name: str = "") -> str:
         """Return the key of a reminder, or without `name` the prefix of an actor's reminders."""

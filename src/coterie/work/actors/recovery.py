@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Awaitable, Callable
 
-from ...errors import Parked
-from ...kernel.executions import Again, Done
+from ...errors import Outcome, Parked
+from ...kernel.executions import Again, Done, Failed
 from ...ports.context import Principal
 from ...ports.store import Check, Commit, Entry, Put
 from .effects import Effects
 from .intents import Intent, commit_intent
-from .records import Message, encode, read_message, read_reminder
+from .records import UNFINISHED, Message, encode, read_message, read_reminder
 from .stored import StoredActor
 from .turns import Turn
 
-__all__ = ["Unfinished", "find_unfinished"]
+__all__ = ["Unfinished", "count_failure", "find_unfinished"]
 
 
 class Unfinished:
@@ -55,22 +56,40 @@ class Unfinished:
                 break
             await asyncio.sleep((after := verdict).pause_s)
         if not isinstance(verdict, Done) and not self.intent.is_ending:
-            resources.note_failure(f"finishing {turn.actor.name}.{turn.method.name}", verdict)
-            put = Put(self._entry.key, encode(record.after(verdict, resources.clock.time())))
-            await commit_intent(turn.actor, Commit((put,), (), (Check(put.key, self._entry.version),)))
+            await _note_failure(turn, verdict)
 
 
-async def find_unfinished(actor: StoredActor, entry: Entry | None) -> Unfinished | None:
-    """Return the message in `entry`, if there is one. Raises `Parked` if it waits for a person."""
+async def count_failure(turn: Turn, error: BaseException) -> None:
+    """Count the first attempt at a turn that has failed after an effect. It must still have its actor."""
+    resources = turn.actor.resources
+    verdict = await resources.runtime.supervisor.judge(turn.open(new=True), error, resources.spec.retry)
+    await _note_failure(turn, verdict)
+
+
+async def _note_failure(turn: Turn, verdict: Again | Failed) -> None:
+    """Write into the record of an unfinished message when it runs again, or that it is parked."""
+    actor, resources = turn.actor, turn.actor.resources
+    resources.note_failure(f"{actor.name}.{turn.method.name}", verdict)
+    if (entry := await actor.get(actor.unfinished_key)) is not None:
+        put = Put(entry.key, encode(read_reminder(entry.value).after(verdict, resources.clock.time())))
+        await commit_intent(actor, Commit((put,), (), (Check(entry.key, entry.version),)))
+
+
+async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str) -> Unfinished | None:
+    """Return the message in `entry`, if there is one. If it is parked, refuse the message `waiting`."""
     if entry is None:
         actor.partition.unfinished.discard(actor.path)
         return None
     found = read_reminder(entry.value)
     if found.parked:
+        tenant, key = actor.resources.spec.split(actor.path)
+        words = (actor.resources.spec.name, key, UNFINISHED, *(("--tenant", tenant) if tenant else ()))
         raise Parked(
             f"{actor.name} is parked: its message {found.target.partition('(')[0]} has had effects, "
             f"and cannot be finished ({found.error})",
-            hint="see the log, and `coterie doctor`",
+            hint=f"correct the cause, and run `coterie actors resume-reminder TARGET {shlex.join(words)}`; "
+            "`cancel-reminder` ends the message instead",
+            outcome=Outcome.UNKNOWN if waiting == found.id else Outcome.NOT_APPLIED,
         )
     message = read_message(actor.unseal(found.body))
     method, arguments = await actor.resources.read_call(actor.path, message.target, message.body)

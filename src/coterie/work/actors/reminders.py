@@ -25,7 +25,7 @@ from .activation import Activation
 from .actor import Actor
 from .agenda import MAX_EXPECTED
 from .effects import Effects
-from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, read_reminder
+from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, is_intent, read_reminder
 from .resources import Resources
 from .stored import OwnedPartition
 from .turns import Turn
@@ -39,6 +39,8 @@ _POLL_S = 30.0
 _OUTAGE_S = 0.5
 _BLOCKED_S = 1.0
 """How long a reminder waits whose actor has an unfinished message."""
+_PARKED_S = 3600.0
+"""How often what is parked is read again, in case this node has missed the news that it was resumed."""
 
 
 class Reminders:
@@ -82,16 +84,21 @@ class Reminders:
             for entry in page:
                 with self._resources.logging_failure(f"reading {entry.key}"):
                     reminder = self._read(entry)
-                    self._agenda.expect(entry.key, reminder.next_attempt)
-                    if _is_intent(entry):
+                    self._expect(entry, reminder)
+                    if is_intent(entry):
                         self._partition.unfinished.add(reminder.path)
                     elif (
                         first
+                        and not reminder.parked
                         and len(self._inherited) < MAX_EXPECTED
                         and reminder.next_attempt <= await self._resources.clock.now()
                     ):
                         self._inherited.add(entry.key)
         self._partition.note_scanned()
+
+    def _expect(self, entry: Entry, reminder: Reminder) -> None:
+        due = self._resources.clock.time() + _PARKED_S if reminder.parked else reminder.next_attempt
+        self._agenda.expect(entry.key, due)
 
     def _read(self, entry: Entry) -> Reminder:
         reminder = read_reminder(entry.value)
@@ -116,18 +123,29 @@ class Reminders:
             self._agenda.changed.set()
 
     async def _run_if_due(self, entry: Entry, reminder: Reminder) -> None:
-        resources = self._resources
-        if reminder.next_attempt > await resources.clock.now():
-            self._agenda.expect(entry.key, reminder.next_attempt)
-            return
-        if _is_intent(entry):  # It is enough to wake the actor, which then finishes the message.
-            activation = self._activation_of(reminder.path)
-            wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
-            await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()), reminder.seen)
+        if reminder.parked or reminder.next_attempt > await self._resources.clock.now():
+            self._expect(entry, reminder)
+        elif is_intent(entry):
+            await self._wake(reminder)
         elif reminder.path in self._partition.unfinished:
-            self._agenda.expect(entry.key, resources.clock.time() + _BLOCKED_S)
+            await self._defer(entry, reminder)
         else:
             await self._remind(entry, reminder)
+
+    async def _wake(self, reminder: Reminder) -> None:
+        """Activate the actor, which then looks for its unfinished message."""
+        resources, activation = self._resources, self._activation_of(reminder.path)
+        wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
+        await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()), reminder.seen)
+
+    async def _defer(self, entry: Entry, reminder: Reminder) -> None:
+        """Let a reminder wait for the unfinished message of its actor."""
+        resources = self._resources
+        record = await resources.store.get(resources.spec.keys.reminder(reminder.path, UNFINISHED))
+        if record is None:  # Its commit has failed, or a person has ended the message.
+            await self._wake(reminder)
+        is_parked = record is not None and read_reminder(record.value).parked
+        self._agenda.expect(entry.key, resources.clock.time() + (_POLL_S if is_parked else _BLOCKED_S))
 
     async def _remind(self, entry: Entry, reminder: Reminder) -> None:
         resources, activation = self._resources, self._activation_of(reminder.path)
@@ -140,7 +158,8 @@ class Reminders:
             await activation.run_own(turn, reminder.seen)
 
         def has_moved_on(error: BaseException) -> bool:
-            return isinstance(error, Interrupted | Moved)
+            is_unfinished = turn.intent is not None and turn.intent.sent and not turn.intent.finished
+            return is_unfinished or isinstance(error, Interrupted | Moved)
 
         turn.effects = Effects.of_reminder(actor, entry)
         verdict = await resources.runtime.supervisor.attempt(
@@ -158,7 +177,7 @@ class Reminders:
             resources.count("reminded")
             return
         if verdict.error is not None and has_moved_on(verdict.error):
-            raise verdict.error
+            raise Interrupted(f"the next activation of {actor.name} runs the reminder")
         if verdict.error is not None:
             resources.note_failure(
                 f"the reminder {reminder.target.partition('(')[0]} of {reminder.path!r}", verdict
@@ -168,7 +187,3 @@ class Reminders:
         put = Put(entry.key, encode(reminder.after(verdict, resources.clock.time())))
         await self._partition.owner.commit(Commit((put,), (), (Check(entry.key, entry.version),)))
         self._agenda.expect(entry.key, 0.0)
-
-
-def _is_intent(entry: Entry) -> bool:
-    return entry.key.endswith(f"/{UNFINISHED}")

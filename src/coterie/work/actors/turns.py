@@ -23,8 +23,8 @@ from .stored import StoredActor
 __all__ = ["Turn", "effects_of"]
 
 
-_DELETED_WITH_STATE = 6
-"""How many entries of a journal the commit of the state deletes. Any others take a commit of their own."""
+_OTHER_KEYS = 8
+"""What a turn's commit needs beside its effects: the state, the reply with its copy, and their checks."""
 
 
 class Turn(msgspec.Struct, eq=False, gc=False):
@@ -106,14 +106,16 @@ class Turn(msgspec.Struct, eq=False, gc=False):
             message = Message(target, body, self.digest, here.principal, timeout_s, reminder, self.caller)
             self.intent = Intent(self.actor, message)
 
-    def finish_intent(self) -> None:
-        """If the Store may have its intent, let the commit of this turn delete it."""
+    def clean_up(self) -> None:
+        """Let the commit of this turn delete its intent and its journal, if the Store may have them."""
         if self.intent is not None and self.intent.sent:
             self.intent.finish(self.open_effects())
-            keys = [] if self.execution is None else sorted(self.execution.pages.keys)
-            self.open_effects().writes.update(dict.fromkeys(keys[:_DELETED_WITH_STATE]))
-            if rest := keys[_DELETED_WITH_STATE:]:
-                self.open_effects().on_commit.append(lambda: self.actor.resources.spawn(self._erase(rest)))
+        if self.execution is not None and (keys := sorted(self.execution.pages.keys)):
+            effects, resources = self.open_effects(), self.actor.resources
+            room = max(0, resources.limits.max_commit_keys - _OTHER_KEYS - len(effects.writes))
+            effects.writes.update(dict.fromkeys(keys[:room]))
+            if rest := keys[room:]:
+                effects.on_commit.append(lambda: resources.spawn(self._erase(rest)))
 
     async def _erase(self, keys: list[str]) -> None:
         with self.actor.resources.logging_failure(f"deleting the journal of {self.label}"):
@@ -137,7 +139,7 @@ class Turn(msgspec.Struct, eq=False, gc=False):
         """Return its execution. Only a turn that is resumed can find pages, since the intent comes first."""
         if self.execution is None:
             resources = self.actor.resources
-            prefix, owner = f"{resources.spec.keys.steps}{self.id}/", self.actor.partition.owner
+            prefix, owner = resources.spec.keys.journal(self.id), self.actor.partition.owner
             self.execution = Execution(
                 Journal(resources.store, prefix, owner=owner, payloads=resources.runtime.results),
                 prefix,
@@ -159,6 +161,8 @@ class Turn(msgspec.Struct, eq=False, gc=False):
     async def conclude(self, error: BaseException) -> tuple[BaseException, bool]:
         """Return why the method has failed, and whether the turn must be finished by a later attempt."""
         execution, intent = self.execution, self.intent
+        if intent is not None:
+            intent.is_ending = False  # What it has returned may have been refused.
         if execution is None:
             return error, False
         is_reply = isinstance(error, Exception) and not self.is_reminder and not execution.is_stopped

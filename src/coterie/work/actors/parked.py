@@ -1,0 +1,77 @@
+"""What a person can do about a reminder or an unfinished message: resume, restart or end it.
+
+Each function changes the Store alone. Its caller tells the nodes.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from ...errors import Cancelled, Outcome
+from ...kernel import Retention, Runtime, StepRecord, read_all
+from ...kernel.commits import erase, joined
+from ...kernel.executions import EFFECT
+from ...ports import Store
+from ...ports.store import ABSENT, Check, Commit, Entry, Put
+from .records import (
+    REPLY,
+    RETRY_WINDOW_S,
+    Message,
+    Reminder,
+    Reply,
+    encode,
+    is_intent,
+    read_message,
+    read_reminder,
+)
+from .spec import ActorSpec
+
+__all__ = ["end", "resume"]
+
+
+async def resume(store: Store, spec: ActorSpec, entry: Entry, *, restart: bool) -> None:
+    """Give what is parked in `entry` new attempts; with `restart`, on an empty journal."""
+    record, unchanged = read_reminder(entry.value), Check(entry.key, entry.version)
+    if restart and is_intent(entry):  # A reminder that has had an effect is an unfinished message.
+        await _erase_journal(store, spec, record, unchanged)
+    await store.commit(Commit((Put(entry.key, encode(replace(record, parked=False))),), (), (unchanged,)))
+
+
+async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
+    """Delete the reminder in `entry`, or end the unfinished message, so that it never runs again."""
+    store, record = runtime.ports.store, read_reminder(entry.value)
+    commit = Commit((), (entry.key,))
+    if not is_intent(entry):
+        await store.commit(commit)
+        return
+    message = read_message(spec.states.opened(Entry(spec.keys.states + record.path, record.body, ABSENT)))
+    ending = await (_skipped if message.reminder else _answered)(runtime, spec, record, message)
+    await store.commit(joined(commit, ending, Commit(checks=(Check(entry.key, entry.version),))))
+    await _erase_journal(store, spec, record)
+
+
+async def _skipped(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
+    """Return the commit that deletes or advances the reminder that a message runs for."""
+    entry = await runtime.ports.store.get(message.reminder)
+    if entry is None or (reminder := read_reminder(entry.value)).turn_id != record.id:
+        return Commit()
+    unchanged = (Check(entry.key, entry.version),)
+    if reminder.every_s is None:
+        return Commit((), (entry.key,), unchanged)
+    return Commit((Put(entry.key, encode(reminder.following(runtime.ports.clock.time()))),), (), unchanged)
+
+
+async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
+    """Return the commit that records an error as the reply, for a caller that sends the message again."""
+    error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
+    reply = spec.states.sealed(spec.keys.states + record.path, encode(Reply(message.digest, b"", error)))
+    lease = await Retention(runtime.ports.store, max(runtime.config.replies_s, 2 * RETRY_WINDOW_S)).lease()
+    puts = [Put(spec.keys.replies + record.id, reply, lease)]
+    if (caller := message.caller) is not None:
+        puts.append(Put(caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)), caller.lease and lease))
+    return Commit(tuple(puts))
+
+
+async def _erase_journal(store: Store, spec: ActorSpec, record: Reminder, *checks: Check) -> None:
+    entries = await read_all(store, spec.keys.journal(record.id))
+    await erase(store, [entry.key for entry in reversed(entries)], checks)
