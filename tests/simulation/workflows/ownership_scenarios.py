@@ -259,7 +259,7 @@ async def deployments_do_not_park_a_run_that_waits_for_its_child(
     world: World, program: Program, show: Show
 ) -> None:
     run = await program.run.start("patient_parent")
-    for _ in range(12):
+    for _ in range(22):
         await asyncio.sleep(6)
         world.signal("node-0")
         await world.wait("node-0")

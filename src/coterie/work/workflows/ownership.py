@@ -55,6 +55,8 @@ class OwnedRun:
         self.answers: dict[str, bytes] = {}
         """The run's answers to queries, by name."""
         self._head_key = runs.keys.head(self.path)
+        self.deferred: tuple[str, StepRecord] | None = None
+        """A record with its key that is not stored yet; see `defer`."""
         self._stored_answers: Mapping[str, bytes] = {}
         self._storing_answers = asyncio.Lock()
         self._wrote(head, version)
@@ -121,6 +123,17 @@ class OwnedRun:
                 _MANY_RECORDS,
             )
 
+    def defer(self, key: str, record: StepRecord) -> None:
+        """Add a record, to be stored before the run does anything else, or else by the commit of its end."""
+        self.deferred = key, record
+        self.journal.add(key, record)
+
+    async def write_deferred(self) -> None:
+        """Store the record that was deferred, if there is one."""
+        if self.deferred is not None:
+            await self.write(*self.deferred)
+            self.deferred = None
+
     async def store_answers(self, *extra: Put) -> None:
         """Store the run's answers to queries, if they have changed or there is more to write."""
         async with self._storing_answers:
@@ -160,6 +173,7 @@ class OwnedRun:
 
     async def replace(self, head: Head, extra: Commit) -> bool:
         """Replace the head in one commit with `extra`; return False if a check fails."""
+        await self.write_deferred()
         version = await self.commit(joined(self.runs.keys.change(self.head, self.version, head), extra))
         if version is not None:
             self._wrote(head, version)

@@ -43,12 +43,21 @@ class Player:
         """Whether a branch has found that the run cannot continue here."""
         return bool(self._halts)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether the body waits for one call, and nothing happens before it gets the record of that."""
+        return self.branches == 1 and not self._tasks
+
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Execute a call and return its record. If `unsure`, an earlier owner may have begun it."""
         raise NotImplementedError
 
     def interrupt(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Record that a call was interrupted, and return its record. If `unsure`, it may have begun."""
+        raise NotImplementedError
+
+    async def write_deferred(self) -> None:
+        """Store the record that `act` has returned without storing it, as it may while `is_alone`."""
         raise NotImplementedError
 
     async def take_turn(self, call: Recorded) -> None:
@@ -72,8 +81,9 @@ class Player:
                     await self._halt()
                 if branches.ended is not None:
                     return branches.ended
+                await self.write_deferred()
                 self.branches, calls = len(branches), branches.take_changes()
-                if self.branches == 1 and not self._tasks:  # The usual case needs no task.
+                if self.is_alone:  # The usual case needs no task.
                     call = calls[0]
                     record = await (self.interrupt if branches.is_doomed(call) else self.act)(
                         call, unsure=unsure

@@ -37,6 +37,7 @@ from .body import Stuck
 from .definition import WorkflowDefinition
 from .order import NumberedStep
 from .ownership import OwnedRun
+from .payloads import INLINE_BYTES
 from .playback import Playback
 from .player import Left, Lost, Player
 from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
@@ -109,7 +110,7 @@ class Run(OwnedRun, Player):
 
     def stop(self, *, idle_only: bool = False) -> None:
         """Stop working on the run: now, or only if no step is in progress."""
-        if not self._busy or not idle_only:
+        if not (idle_only and (self._busy or self.deferred)):
             self.task.cancel()
 
     async def _work(self) -> None:
@@ -426,12 +427,13 @@ class Run(OwnedRun, Player):
                 call.result.decode(encoded)
             except (*UNENCODABLE, InvalidArgument) as error:
                 raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
-        if own is None:
-            record = StepRecord(name, encoded, detail())
-            await self.write(key, record)
-        else:
-            record = StepRecord(name, encoded, own.detail)
+        record = StepRecord(name, encoded, detail() if own is None else own.detail)
+        if own is not None:
             self.journal.add(key, record)
+        elif self.is_alone and self.head.cause is None and len(encoded) <= INLINE_BYTES:
+            self.defer(key, record)
+        else:
+            await self.write(key, record)
         return record
 
     async def _fail(

@@ -331,7 +331,7 @@ def wait_for(signal: Signal[R], *, timeout_s: float) -> Coro[R | None]: ...
 def wait_for(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any]:
     """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
 
-    Signals that arrived earlier are returned first, in order. A waiting run uses no memory.
+    Signals that arrived earlier are returned first, in order. A long wait uses no memory.
     """
     body = body_here("wait_for(...)")
     if timeout_s is not None and not 0 <= timeout_s <= FOREVER_S:

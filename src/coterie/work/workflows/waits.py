@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing, suppress
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from ...errors import CoterieError
 from ...kernel import StepRecord
 from ...kernel.commits import joined
 from ...kernel.executions import is_cancelled
 from ...ports.background import cancel_and_wait
-from ...ports.store import Commit, Put
+from ...ports.store import ABSENT, Check, Commit, Put, Store
 from .ownership import OwnedRun
 from .player import Left, Player
 from .records import FOREVER_S, SEEN, UNTIL, Detail, Status, encode, read_detail
@@ -27,6 +29,8 @@ _POLL_S = 1.0
 """How often a waiting branch of a gather checks for its signal, and whether the other branches wait too."""
 _SHORT_S = 10.0
 """A run that has nothing to do for longer than this is suspended."""
+_LONG_JOURNAL = 16
+"""With this many records, a run waits for a signal in memory at first, to spare the replay."""
 _MAX_EVICTION_S = 600.0
 """How long a parent that was evicted from a crowded node may take to notice that its child has ended."""
 
@@ -89,13 +93,15 @@ class Waits:
         until = self._clock.time() + FOREVER_S
         if call.timeout_s is not None:
             until = await self.deadline(call, call.timeout_s)
+        leaves = min(until, self._clock.time() + _SHORT_S)
         while True:
             number = order.number(call.position)  # So a signal that is there wins over a sleep that is over.
             mail, unchanged = await run.mailbox()
             first = next((signal for signal in mail if signal[0] == call.signal.name), None)
             if first is None and (call.timeout_s is None or await self._clock.now() < until):
                 order.drop(call.position)
-                await self._idle(call.position, _Wait(until, call.signal.name))
+                if not await self._linger(unchanged, leaves):
+                    await self._idle(call.position, _Wait(until, call.signal.name))
                 continue
             await self._player.take_turn(call)  # Or it could take the signal, and then lose in `first`.
             value, taking = b"", Commit()
@@ -113,6 +119,25 @@ class Waits:
                 run.journal.add(key, record)
                 return record
             await run.check_owned()  # Still ours, so another signal has arrived.
+
+    async def _linger(self, mailbox: Check, until: float) -> bool:
+        """Wait in memory if a replay would be costly; return whether the mailbox has changed in time."""
+        run, workload = self._run, self._workload
+        if len(run.journal.keys) < _LONG_JOURNAL or not workload.may_linger or self._clock.time() >= until:
+            return False
+
+        async def pause() -> None:
+            while not self._player.halted and (left_s := until - await self._clock.now()) > 0:
+                await self.pause(min(_POLL_S, left_s))
+
+        tasks = asyncio.create_task(_changed(run.runs.store, mailbox)), asyncio.create_task(pause())
+        workload.lingering += 1
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return tasks[0] in done and tasks[0].result()
+        finally:
+            workload.lingering -= 1
+            await cancel_and_wait(tasks)
 
     async def child(self, call: StepCall, waiting: Coro[T]) -> T:
         """Wait for a child. Parents leave a crowded node, or there would be no room for their children."""
@@ -136,7 +161,7 @@ class Waits:
         if self._workload.leaving:
             raise Left
         try:
-            await asyncio.sleep(seconds)
+            await self._run.runs.runtime.ports.clock.sleep(seconds)  # `run_workflow` jumps over this.
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
@@ -175,3 +200,15 @@ class Waits:
                 self._suspended = tuple(waits)
         if self._suspended or self._player.halted:
             raise Left
+
+
+async def _changed(store: Store, check: Check) -> bool:
+    """Return True once a key has another version, or False if the engine ends the watch."""
+    with suppress(CoterieError):
+        async with aclosing(store.watch(check.key)) as batches:
+            async for batch in batches:
+                if batch.changes or batch.snapshot:
+                    version = batch.changes[-1].version if batch.changes else ABSENT
+                    if version != check.version:
+                        return True
+    return False
