@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from virtual import entries, on_cluster
+from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import ANYONE, App, DeadlineExceeded, NotFound, Parked, Role, as_tenant, sleep, step, wait_for
 from coterie.errors import InvalidArgument
@@ -82,16 +82,19 @@ async def test_a_run_times_out_in_its_queue() -> None:
     assert done == ["first"]
 
 
-@on_cluster(app)
-async def test_a_run_that_has_timed_out_during_an_outage_begins_no_step(cluster: Cluster) -> None:
-    await errand.options(id="e", timeout_s=70).start("sleep")
-    await asyncio.sleep(1)
-    await cluster.kill(0)
-    await asyncio.sleep(80)
-    await cluster.add()
-    with pytest.raises(DeadlineExceeded):
-        await errand.handle("e").result()
-    assert done == ["first", "undo first"]
+@virtual
+async def test_a_run_that_has_timed_out_during_an_outage_begins_no_step() -> None:
+    async with FaultyCluster(app) as cluster:
+        await errand.options(id="e", timeout_s=70).start("sleep")
+        await asyncio.sleep(1)
+        await cluster.kill(0)
+        await asyncio.sleep(80)
+        cluster.block = "/workflow/"
+        cluster.once("/timeout/", ("slow", 1.0))  # So that the end of the sleep comes first.
+        await cluster.add()
+        with pytest.raises(DeadlineExceeded):
+            await errand.handle("e").result()
+        assert done == ["first", "undo first"]
 
 
 @pytest.mark.parametrize("delay", ["", "pivot"])
