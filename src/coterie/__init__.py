@@ -14,7 +14,7 @@ Run it with `coterie run shop:app`.
 """
 
 from .calls.resilience import Hedge, Policy, Retry, deadline, idempotency_key
-from .calls.services import Replicated, idempotent, limit, policy, priority, quorum
+from .calls.services import Replicated, fallback, idempotent, last_good, limit, policy, priority, quorum
 from .errors import (
     AlreadyExists,
     CallCycle,
@@ -154,10 +154,12 @@ __all__ = [
     "allow",
     "as_tenant",
     "deadline",
+    "fallback",
     "first",
     "gather",
     "idempotency_key",
     "idempotent",
+    "last_good",
     "limit",
     "now",
     "once",

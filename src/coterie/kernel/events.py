@@ -31,6 +31,8 @@ class PolicyEventKind(enum.StrEnum):
     """A call was refused because too many were under way or waited."""
     LIMITED = "limited"
     """A call was refused because its rate was used up."""
+    FALLBACK = "fallback"
+    """A call has met an outage, and its fallback has answered."""
 
 
 class PolicyEvent(msgspec.Struct, frozen=True):

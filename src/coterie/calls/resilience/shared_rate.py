@@ -25,6 +25,7 @@ from ...errors import (
     Unavailable,
 )
 from ...kernel import Attempts, Operations, PolicyEvent, PolicyEventKind, StoreLease
+from ...kernel.executions import Ask, RecordedStep, digest_of, recording
 from ...ports.clock import Clock
 from ...ports.codec import record_decoder
 from ...ports.context import bound
@@ -90,7 +91,14 @@ class RateLimit:
             raise InvalidArgument(
                 f"{self.name}: a key is text of at most {_MAX_KEY} characters, not {key!r:.60}"
             )
-        await binding.acquire(key, units)
+        if (execution := recording()) is None:
+            await binding.acquire(key, units)
+            return
+        ask = Ask(f"take from the rate limit {self.name}", digest_of((key, units)))
+        async with RecordedStep(execution, ask, answers=(RateLimited,)) as step:
+            if step.record is None:
+                await binding.acquire(key, units)
+                await step.saw(b"")
 
 
 class RateBinding:

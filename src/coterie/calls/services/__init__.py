@@ -14,6 +14,7 @@ from .block import ServiceBlock
 from .client import make_client, quorum
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher, Receiver
+from .fallbacks import fallback, last_good
 from .instances import Instance, Instances
 from .overrides import Sourced
 from .policies import Policies, idempotent, policy
@@ -42,7 +43,9 @@ __all__ = [
     "ServiceSpec",
     "Sourced",
     "describe",
+    "fallback",
     "idempotent",
+    "last_good",
     "limit",
     "make_client",
     "policy",

@@ -26,6 +26,7 @@ from .client import ClientSpec
 from .contracts import Gatekeeper, Route
 from .declarations import ServiceDeclarations
 from .dispatch import Dispatcher, Receiver
+from .fallbacks import Fallbacks
 from .observed import ObservedBinding, ObservedDispatcher
 from .plans import Plans
 from .policies import Policies
@@ -87,6 +88,7 @@ class ServiceBlock(Block):
         self._listener: Listener | None = None
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
+        runtime.bindings[Fallbacks] = Fallbacks(runtime.ports.clock, runtime.operations.event)
         BREAKERS.answer(runtime, lambda _: self._tripped())
 
     def send_with(self, service: ServiceSpec, send: Send) -> None:

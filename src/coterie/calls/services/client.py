@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncGenerator, Coroutine
+import inspect
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -17,14 +18,16 @@ from .binding import ServiceBinding
 from .contracts import Provider
 from .methods import method_of
 from .quorums import Quorum
-from .recording import call_in_scope
+from .recording import call_in_scope, stream_in_scope
 from .spec import MethodSpec, ServiceSpec
 from .tracing import calling, span_name, traced_call, traced_items
 
-__all__ = ["ClientSpec", "make_client", "quorum"]
+__all__ = ["ClientMethod", "ClientSpec", "client_method", "make_client", "quorum", "send_call", "with_key"]
 
 S = TypeVar("S")
 _HOOK = "__coterie_quorum__"
+_METHOD = "__coterie_method__"
+"""The attribute of a client's function that returns its `ClientMethod`, given the client."""
 
 
 class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -50,6 +53,43 @@ class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
                 f"no method of {self.service.name} has a parameter {self.key!r} to balance by",
                 hint=f"there are: {', '.join(sorted(names)) or 'none'}",
             )
+
+
+class ClientMethod(NamedTuple):
+    """What a method of a client calls."""
+
+    spec: MethodSpec
+    client: object
+    """What a node knows its binding by."""
+    leading: tuple[object, ...] = ()
+    """The arguments before those of the caller: the key of an actor."""
+
+    def bind(self) -> tuple[ServiceBinding, Call]:
+        """Return the binding on the running node, and the running call, which has an effect now."""
+        return _binding(self.client)
+
+
+def client_method(method: object) -> ClientMethod:
+    """Return what `method` calls. Raises `InvalidConfiguration` unless it is a client's, with one result."""
+    describe = getattr(method, _METHOD, None)
+    if describe is None or not inspect.ismethod(method):
+        raise InvalidConfiguration(
+            f"a fallback is for a method of a client that is no stream and has no quorum, not {method!r}",
+            hint="for instance fallback(app.client(Prices).quote)",
+        )
+    found: ClientMethod = describe(method.__self__)
+    return found
+
+
+def with_key(client: object, name: str) -> Callable[..., Any]:
+    """Return a method that calls `name` of `client`, with the `key` of its own object as first argument."""
+    call = getattr(client, name)
+
+    def send(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return call(self.key, *args, **kwargs)
+
+    setattr(send, _METHOD, lambda self: client_method(call)._replace(leading=(self.key,)))
+    return send
 
 
 def make_client(spec: ServiceSpec, client: ClientSpec | None = None) -> Any:
@@ -103,42 +143,51 @@ def _voting(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
         wanted.check(method)
         binding, here = _binding(bound)
         ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
-        return traced_call(ask, method, here, local=False) if _is_traced(method, here) else ask(here)
+
+        def send(here: Call) -> Coroutine[Any, Any, Any]:
+            return traced_call(ask, method, here, local=False) if _is_traced(method, here) else ask(here)
+
+        return call_in_scope(binding, method, (args, kwargs, wanted), here, send, by_quorum=True)
 
     return _with_signature(call, spec, method)
 
 
 def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
-    name = span_name(method)
-
     def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         binding, here = _binding(bound)
         if here.execution is None:
-            return send(binding, args, kwargs, here)
-        return call_in_scope(
-            binding, method, (args, kwargs), here, functools.partial(send, binding, args, kwargs)
-        )
+            return send_call(binding, method, args, kwargs, here)
+        send = functools.partial(send_call, binding, method, args, kwargs)
+        return call_in_scope(binding, method, (args, kwargs), here, send)
 
-    def send(
-        binding: ServiceBinding, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> Coroutine[Any, Any, Any]:
-        if (span := here.span) is not None and (span.trace_id or span.tracer.samples(name)):
-            return traced_call(
-                functools.partial(binding.call, method, args, kwargs), method, here, local=binding.local
-            )
-        return binding.call(method, args, kwargs, here)
-
+    setattr(call, _METHOD, lambda _: ClientMethod(method, bound))
     return _with_signature(call, spec, method)
+
+
+def send_call(
+    binding: ServiceBinding, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+) -> Coroutine[Any, Any, Any]:
+    """Make a call, within a span if it is traced. It is not recorded."""
+    if (span := here.span) is not None and (span.trace_id or span.tracer.samples(span_name(method))):
+        call = functools.partial(binding.call, method, args, kwargs)
+        return traced_call(call, method, here, local=binding.local)
+    return binding.call(method, args, kwargs, here)
 
 
 def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
     async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         binding, here = _binding(bound)
-        if _is_traced(method, here):
+
+        def open_for(here: Call) -> AsyncGenerator[Any, None]:
+            if not _is_traced(method, here):
+                return binding.stream(method, args, kwargs, here)
             inner = calling(method, here, local=binding.local)
-            items = traced_items(binding.stream(method, args, kwargs, inner), lambda: inner.span)
+            return traced_items(binding.stream(method, args, kwargs, inner), lambda: inner.span)
+
+        if here.execution is None:
+            items = open_for(here)
         else:
-            items = binding.stream(method, args, kwargs, here)
+            items = stream_in_scope(binding, method, (args, kwargs), here, open_for)
         async with aclosing(items):
             async for item in items:
                 yield item

@@ -20,7 +20,7 @@ from ...errors import (
     most_similar,
 )
 from ...kernel import Execution, Operations, PolicyEvent, PolicyEventKind
-from ...kernel.executions import called_without_effects
+from ...kernel.executions import called_without_effects, is_cancelled, is_panic
 from ...kernel.sessions.calls import answer, answer_stream
 from ...kernel.sessions.session import Session, Sessions
 from ...kernel.telemetry import Family
@@ -200,10 +200,10 @@ class Dispatcher:
             statistics.failed(self._code(error))
             failure = self._spans.failure(error)
             raise
-        except asyncio.CancelledError as error:
-            if _is_stray():
+        except BaseException as error:
+            if _is_stray(error):
                 log_undeclared(error, self._errors, hosted.spec.target, here)
-                raise _cancelled(hosted) from error
+                raise _as_failure(hosted, error) from error
             if self._is_late(here):
                 statistics.failed(DeadlineExceeded.code)
                 failure = DeadlineExceeded.__name__
@@ -251,6 +251,11 @@ class Dispatcher:
 
         Raises what the method raises, and `DeadlineExceeded` at `until`, a time of the loop's clock.
         """
+        if (sent := here.metadata) is not None and sent.caller is not None:
+            here.metadata, here.execution = (
+                replace(sent, caller=None),
+                called_without_effects(hosted.spec.target),
+            )
         statistics = hosted.statistics
         began = self._time()
         statistics.began += 1
@@ -280,10 +285,10 @@ class Dispatcher:
             log_undeclared(error, self._errors, hosted.spec.target, here)
             statistics.failed(self._code(error))
             raise
-        except asyncio.CancelledError as error:
-            if _is_stray():
+        except BaseException as error:
+            if _is_stray(error):
                 log_undeclared(error, self._errors, hosted.spec.target, here)
-                raise _cancelled(hosted) from error
+                raise _as_failure(hosted, error) from error
             raise
         finally:
             statistics.ended(self._time() - began)
@@ -427,6 +432,7 @@ class Dispatcher:
             here.execution = called_without_effects(hosted.spec.target)
             return await hosted.call(*arguments)
         if replies is not None and caller is not None and not hosted.spec.keeps_replies:
+            caller = replace(caller, resent=True) if sent.retry else caller
             execution = here.execution = replies.execution_for(caller)
             return await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
         if key is None or replies is None:
@@ -488,19 +494,18 @@ def _refusal(error: CoterieError) -> Failure:
     )
 
 
-def _is_stray() -> bool:
-    """Return whether a `CancelledError` was raised although nobody has cancelled the running task."""
-    task = asyncio.current_task()
-    return task is not None and not task.cancelling()
+def _is_stray(error: BaseException) -> bool:
+    """Return whether `error` would end the task or the process, although nobody has asked for that."""
+    return is_panic(error) or (isinstance(error, asyncio.CancelledError) and not is_cancelled())
 
 
-def _cancelled(hosted: Hosted) -> RemoteError:
-    """Return the error for a method that has ended with a `CancelledError` that nobody has asked for."""
+def _as_failure(hosted: Hosted, stray: BaseException) -> RemoteError:
+    """Count a stray error of a method, and return the ordinary one that its caller gets instead."""
     hosted.statistics.failed(RemoteError.code)
-    return RemoteError(
-        f"{hosted.spec.target} waited for something that was cancelled",
-        type_name=asyncio.CancelledError.__name__,
+    what = (
+        f"has raised {type(stray).__name__}" if is_panic(stray) else "waited for something that was cancelled"
     )
+    return RemoteError(f"{hosted.spec.target} {what}", type_name=type(stray).__name__)
 
 
 def _unchanged(result: Any) -> Any:

@@ -1,8 +1,13 @@
-"""A call from an execution: it is recorded before it is sent, and its reply afterwards (rule 4)."""
+"""A call from an execution: it is recorded before it is sent, and its reply afterwards (rule 4).
+
+A stream and a call by a quorum have no single reply that a callee could keep. So they may only read.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Any
 
 import msgspec
@@ -17,25 +22,39 @@ from ...kernel.executions import (
     RecordedStep,
     current_scope,
     digest_of,
+    diverged,
     is_outage,
+    recording,
 )
 from ...ports.context import Call, Caller, Metadata
 from ...ports.wire import Failure
 from .binding import ServiceBinding
 from .spec import MethodSpec
 
-__all__ = ["call_in_scope"]
+__all__ = ["Standby", "call_in_scope", "stream_in_scope"]
+
+
+class Standby(msgspec.Struct, frozen=True):
+    """Stands for the result of a call that falls back."""
+
+    last_good: bytes | None
+    """The encoded answer to use. Without one, the fallback's function gives it."""
+    error: CoterieError | None = None
+    """The outage. A replay has none."""
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    value: bytes
-    """The result, or the detail of the error."""
+    value: bytes | None
+    """The result, or the detail of the error. None at the end of a stream."""
     error: tuple[str, str, str, Outcome] | None = None
     """Its code, message, hint and outcome."""
+    is_standby: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Reply).decode
+
+_END = object()
 
 
 async def call_in_scope(
@@ -44,37 +63,114 @@ async def call_in_scope(
     arguments: object,
     here: Call,
     send: Callable[[Call], Awaitable[Any]],
+    *,
+    by_quorum: bool = False,
 ) -> Any:
-    """Make a call with `send`, as the scope of the running code requires."""
+    """Make a call with `send`, as the scope of the running code requires. `send` may return a `Standby`."""
     scope = current_scope()
     if isinstance(scope, NoEffects):  # Only the callee knows whether it would act.
         if binding.is_foreign and not method.is_by_nature:
             raise scope.refusal()
-        return await send(_with_caller(here, None if binding.is_foreign else Caller()))
+        return await send(_with_caller(binding, here, Caller()))
     if not isinstance(scope, Execution) or scope.repeatable:
         return await send(here)
     key = here.key if method.keeps_replies or binding.deduplicates else None
     ask = Ask(f"call {method.target}", digest_of((arguments, key)), method.encrypt)
     # What another app has done cannot be seen from here. A kept reply may stand for an effect outside.
     is_effect = binding.is_foreign or key is not None or (method.keeps_replies and not binding.deduplicates)
-    async with (
-        RecordedStep(scope, ask) if method.is_reentrant else Intent(scope, ask, is_effect=is_effect) as step
-    ):
+    only_reads = method.is_reentrant or (by_quorum and not is_effect)
+    async with RecordedStep(scope, ask) if only_reads else Intent(scope, ask, is_effect=is_effect) as step:
         if step.record is not None:
-            return _replayed(binding, method, _decode(step.answer))
+            result = _replayed(binding, method, _decode(step.answer))
+            if isinstance(result, Standby) and isinstance(step, Intent):
+                step.withdraw()
+            return result
         if isinstance(step, Intent) and key is None:
-            here = replace(_with_caller(here, None if binding.is_foreign else step.caller), key=step.key)
+            here = replace(_with_caller(binding, here, step.caller), key=step.key)
+        elif by_quorum:
+            here = _with_caller(binding, here, Caller())
         try:
             result = await send(here)
         except Exception as error:
             await _note_error(binding, step, error)
             raise
-        await step.replied(_encode(_Reply(method.result.encode(result))))
+        if isinstance(result, Standby):
+            await _note_standby(step, result)
+        else:
+            await step.replied(_encode(_Reply(method.result.encode(result))))
         return result
 
 
-def _with_caller(here: Call, caller: Caller | None) -> Call:
+async def stream_in_scope(
+    binding: ServiceBinding,
+    method: MethodSpec,
+    arguments: object,
+    here: Call,
+    stream: Callable[[Call], AsyncGenerator[Any, None]],
+) -> AsyncGenerator[Any, None]:
+    """Yield the items of `stream`, and record each one as a read.
+
+    If a replay ends within the stream, it is opened again, and must begin with the items that were replayed.
+    """
+    execution = recording()
+    if execution is not None or isinstance(current_scope(), NoEffects):
+        here = _with_caller(binding, here, Caller())
+    ask, replayed = Ask(f"an item of {method.target}", digest_of(arguments)), deque[bytes]()
+    async with aclosing(stream(here)) as items:
+        while execution is not None and recording() is execution:
+            async with RecordedStep(execution, ask) as step:
+                if step.record is None:
+                    item = await _next_item(binding, method, step, items, replayed)
+                else:
+                    item = _replayed(binding, method, _decode(step.answer))
+                    replayed.append(digest_of(item))
+            if item is _END:
+                return
+            yield item
+        await _skip(items, replayed, method)
+        async for item in items:
+            yield item
+
+
+async def _skip(items: AsyncGenerator[Any, None], replayed: deque[bytes], method: MethodSpec) -> None:
+    """Read past the items that a replay has given to the code, and take their digests from `replayed`."""
+    while replayed:
+        item = await anext(items, _END)
+        if item is _END or digest_of(item) != replayed.popleft():
+            raise diverged(f"{method.target} no longer begins with the items that an earlier attempt has had")
+
+
+async def _next_item(
+    binding: ServiceBinding,
+    method: MethodSpec,
+    step: RecordedStep,
+    items: AsyncGenerator[Any, None],
+    replayed: deque[bytes],
+) -> Any:
+    try:
+        await _skip(items, replayed, method)
+        item = await anext(items, _END)
+    except Exception as error:
+        await _note_error(binding, step, error)
+        raise
+    await step.saw(_encode(_Reply(None if item is _END else method.result.encode(item))))
+    return item
+
+
+def _with_caller(binding: ServiceBinding, here: Call, caller: Caller) -> Call:
+    """Return `here` for a call that names its caller. Another app does not learn of it."""
+    if binding.is_foreign:
+        return here
     return replace(here, metadata=replace(here.metadata or Metadata(), caller=caller))
+
+
+async def _note_standby(step: RecordedStep, standby: Standby) -> None:
+    """Record that a call falls back. If any attempt may have had its effect, raise its outage instead."""
+    if isinstance(step, Intent):
+        if standby.error is not None and not step.had_no_effect(standby.error):
+            raise standby.error
+        step.withdraw()
+    await step.saw(_encode(_Reply(standby.last_good, is_standby=True)))
 
 
 async def _note_error(binding: ServiceBinding, step: RecordedStep, error: Exception) -> None:
@@ -93,7 +189,10 @@ async def _note_error(binding: ServiceBinding, step: RecordedStep, error: Except
 
 
 def _replayed(binding: ServiceBinding, method: MethodSpec, reply: _Reply) -> Any:
+    if reply.is_standby:
+        return Standby(reply.value)
     if reply.error is None:
-        return method.decode_result(reply.value)
+        return _END if reply.value is None else method.decode_result(reply.value)
     code, message, hint, outcome = reply.error
-    raise binding.errors.from_failure(Failure(code, message, hint=hint, outcome=outcome, detail=reply.value))
+    failure = Failure(code, message, hint=hint, outcome=outcome, detail=reply.value or b"")
+    raise binding.errors.from_failure(failure)

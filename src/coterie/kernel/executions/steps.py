@@ -52,7 +52,7 @@ __all__ = [
 T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
-_read_error = msgspec.msgpack.Decoder(tuple[str, str, str | None, Outcome]).decode
+_read_error = msgspec.msgpack.Decoder(tuple[str, str, str | None, Outcome, float | None]).decode
 
 _SCOPE = "journal"
 _SCAN_ITEMS = 500
@@ -130,8 +130,10 @@ class RecordedStep(Step):
     async def __aenter__(self) -> Self:
         self.record = await self.execution.recall(self.ask)
         if self.record is not None and self.record.failed:
-            code, message, hint, outcome = _read_error(self.answer)
-            raise error_of_code(code)(message, hint=hint, outcome=outcome)
+            code, message, hint, outcome, retry_after_s = _read_error(self.answer)
+            error = error_of_code(code)(message, hint=hint, outcome=outcome)
+            error.retry_after_s = retry_after_s
+            raise error
         self._open, self._branch.in_step = self.record is None, True
         return self
 
@@ -145,7 +147,8 @@ class RecordedStep(Step):
         if isinstance(exc, Diverged) or (is_outage(exc) and not is_answer):
             self.execution.stop(exc)
         elif self._open and not self.execution.is_stopped:
-            record = self.new_record(RecordKind.READ, _encode((exc.code, exc.message, exc.hint, exc.outcome)))
+            error = exc.code, exc.message, exc.hint, exc.outcome, exc.retry_after_s
+            record = self.new_record(RecordKind.READ, _encode(error))
             record.failed = True
             await self.execution.saw(record)
 
@@ -281,8 +284,9 @@ class NoEffects(Step):
 def called_without_effects(target: str) -> NoEffects:
     """Return the scope of a method whose caller may have no effects."""
     return NoEffects(
-        f"{target} was called from a transaction or a @reentrant method, so it may only read",
-        "call it after the transaction, or from the handler of an event that the transaction publishes",
+        f"{target} may only read, since its caller could repeat its effects: that is a transaction, "
+        "a @reentrant method, or code that may run again and calls it as a stream or by a quorum",
+        "let a plain call make the change, outside of transactions; or call it inside of once(function)",
     )
 
 
@@ -406,6 +410,10 @@ class Intent(RecordedStep):
         await super().__aexit__(exc_type, exc, tb)
         if is_unanswered and isinstance(exc, CoterieError) and is_outage(exc) and self.had_no_effect(exc):
             await self.execution.withdraw(self._intent, self.new_record(RecordKind.READ))
+
+    def withdraw(self) -> None:
+        """Let the intent count as a read, because something else stands in for a call that had no effect."""
+        self._intent.kind = RecordKind.INTENT
 
     def _store(self, commit: Commit) -> Awaitable[int]:
         # If a power cut takes the intent, it also takes all that the callee has committed after it.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Generic, TypeVar
 
 import msgspec
@@ -17,11 +18,12 @@ from ...errors import (
     NotFound,
 )
 from ...kernel import Attempts, follow
+from ...kernel.executions import RecordedStep, begin_step, recorded
 from ...kernel.names import quoted
 from ...ports.codec import Codec, UnknownFields, codec_for, type_name
 from ...ports.context import current, note_failure
 from ...ports.ranges import Range
-from ...ports.store import Batch, Check, Commit, Entry, Put, Store, version_of
+from ...ports.store import Batch, Check, Commit, Entry, Page, Put, Store, version_of
 from .coordination import Coordination, bound
 from .names import checked_name
 
@@ -154,7 +156,7 @@ class Settings(Generic[M]):
 
     async def get(self) -> SettingsVersion[M]:
         """Read the newest version from the Store; raise `InvalidArgument` when it is not valid here."""
-        entry = await bound().store.get(self._key(bound()))
+        entry = await self._entry(self._key(bound()))
         return self.read(None if entry is None else entry.value)
 
     async def set(self, value: M, *, note: str = "", expect: int | None = None) -> SettingsVersion[M]:
@@ -176,7 +178,7 @@ class Settings(Generic[M]):
         """Set the value of version `number` again; 0 is the defaults. Raises `NotFound` if it is not kept."""
         value, former = self.default, None
         if number:
-            entry = await bound().store.get(self._past(bound(), number))
+            entry = await self._entry(self._past(bound(), number))
             if entry is None:
                 raise NotFound(
                     f"{self.name}: version {number} is not kept", hint="history() has those that are"
@@ -187,10 +189,11 @@ class Settings(Generic[M]):
     async def history(self) -> list[SettingsVersion[M]]:
         """Return the versions that are kept and still valid, the newest first."""
         here = bound()
-        newest = self._number(await here.store.get(self._key(here)))
+        newest = self._number(await self._entry(self._key(here)))
         # Older versions may still be there from a time when `keep` was greater.
         after = self._past(here, max(0, newest - self._keep))
-        page = await here.store.scan(self._past_prefix(here), after=after, limit=self._keep + 1)
+        scan = partial(here.store.scan, self._past_prefix(here), after=after, limit=self._keep + 1)
+        page = await recorded(f"the history of the configuration {self.name}", scan, Page)
         found = []
         for entry in reversed(page.entries):
             try:
@@ -235,7 +238,7 @@ class Settings(Generic[M]):
         """
         here = bound()
         async for _ in Attempts(here.entropy):
-            entry = await here.store.get(self._key(here))
+            entry = await self._entry(self._key(here))
             newest = self._number(entry)
             if expect is not None and newest != expect:
                 raise Conflict(f"{self.name} is at version {newest}, not {expect}", hint="read it again")
@@ -256,7 +259,10 @@ class Settings(Generic[M]):
             deletes = (self._past(here, record.number - self._keep),) if record.number > self._keep else ()
             check = Check(self._key(here), version_of(entry))
             try:
-                await here.store.commit(Commit(puts, deletes, (check,)))
+                async with begin_step(f"set the configuration {self.name}", value, note) as step:
+                    if isinstance(step, RecordedStep) and step.record is not None:
+                        return self.read(step.answer)
+                    await step.commit(Commit(puts, deletes, (check,)), here.store.commit, data)
             except Conflict:
                 continue
             except BaseException as error:
@@ -267,6 +273,9 @@ class Settings(Generic[M]):
             self._feed().accept(data)  # `current` has it at once on the node that set it.
             return version
         raise Conflict(f"{self.name} changed during each of {Attempts.MAX} attempts to set it")
+
+    async def _entry(self, key: str) -> Entry | None:
+        return await recorded(f"get {key}", partial(bound().store.get, key), Entry | None)
 
     def _number(self, entry: Entry | None) -> int:
         return 0 if entry is None else self._record(entry.value).number

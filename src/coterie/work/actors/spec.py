@@ -11,6 +11,7 @@ import msgspec
 
 from ...calls.resilience import Policy
 from ...calls.services import MethodSpec, ServiceDeclarations, ServiceSpec
+from ...calls.services.client import with_key
 from ...calls.services.declarations import rule_of
 from ...calls.services.methods import method_of, typevars_of
 from ...calls.services.spec import describe_method
@@ -192,14 +193,7 @@ class ActorSpec:
 
     def _reference(self, client: Any) -> Any:
         """Return an object that passes its key to each method of the service's `client`."""
-
-        def keyed(call: Callable[..., Any]) -> Callable[..., Any]:
-            def send(self: _Reference, /, *args: Any, **kwargs: Any) -> Any:
-                return call(client, self.key, *args, **kwargs)
-
-            return send
-
-        methods = {name: keyed(getattr(type(client), name)) for name in self.service.methods}
+        methods = {name: with_key(client, name) for name in self.service.methods}
         return type(self.name, (_Reference,), {"__slots__": (), **methods})(None)
 
     def path(self, key: object) -> str:
