@@ -31,6 +31,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.kernel.detection import DetectionBlock
 from coterie.node import Node, NodeConfig
 from coterie.node.compatibility import compare
+from coterie.ports.context import Caller, Metadata
 from coterie.ports.system import SystemEntropy
 from coterie.ports.wire import Failure
 from coterie.security.pki.authority import Authority, host_key
@@ -113,6 +114,25 @@ async def test_a_caller_is_its_app_whoever_it_claims_to_be(company: Company) -> 
             with pytest.raises(RemoteError) as raised:
                 await client.crash()
             assert "internals" not in f"{raised.value} {raised.value.remote_traceback}"
+
+
+async def test_another_app_cannot_say_where_a_journal_is_kept(company: Company) -> None:
+    provider, web = billing(), App("web")
+    notes = provider.map("notes", int)
+
+    @provider.service(export="1.0", allow=PARTNER)
+    class Notes:
+        async def take(self) -> None:
+            with acting_as(None):
+                await notes.put("taken", 1)
+
+    node = (await company.serve(provider)).runtime
+    web.client(Notes, app="billing", version="1.0", at=node.address)
+    async with web.connect(config=company.config("web")) as connection:
+        forged = Metadata(caller=Caller("billing/forged/"))
+        channel = connection.runtime.channels[node.address]
+        await channel.request("web>billing@1.0/Notes.take", b"\x90", timeout_s=60, metadata=forged)
+    assert not (await node.ports.store.scan("billing/forged/")).entries
 
 
 async def test_nothing_else_is_reachable(company: Company) -> None:
