@@ -127,8 +127,9 @@ async def test_another_app_cannot_say_where_a_journal_is_kept(company: Company) 
                 await notes.put("taken", 1)
 
     node = (await company.serve(provider)).runtime
-    web.client(Notes, app="billing", version="1.0", at=node.address)
+    client = web.client(Notes, app="billing", version="1.0", at=node.address)
     async with web.connect(config=company.config("web")) as connection:
+        await client.take()
         forged = Metadata(caller=Caller("billing/forged/"))
         channel = connection.runtime.channels[node.address]
         await channel.request("web>billing@1.0/Notes.take", b"\x90", timeout_s=60, metadata=forged)
