@@ -82,7 +82,7 @@ def test_runs_change_hands_safely(name: str) -> None:
     [
         ("workflows: interrupting lost runs", "a_replaced_owner_stops_its_step"),
         ("workflows: asking who owns a run", "a_replaced_owner_does_not_retry"),
-        ("workflows: asking who owns a run", "a_replaced_owner_starts_no_other_step"),
+        ("workflows: fence", "a_replaced_owner_starts_no_other_step"),
         ("workflows: due whatever the clocks say", "a_caller_whose_clock_is_a_day_ahead_delays_nothing"),
         ("workflows: last look into the mailbox", "a_gather_misses_no_signal_while_it_leaves_memory"),
         ("workflows: parents make room", "parents_that_fill_a_node_make_room_for_their_children"),
