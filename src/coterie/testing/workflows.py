@@ -22,6 +22,7 @@ from ..state.strong.deadlines import without_deadline
 from ..state.strong.two_phase import prefix_of
 from ..work.workflows import Runner, Runs, Signal, Status, Workflow
 from ..work.workflows.history import Filter, find_runs
+from ..work.workflows.options import Options
 from .cluster import Cluster
 
 __all__ = ["run_workflow"]
@@ -29,6 +30,7 @@ __all__ = ["run_workflow"]
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
+_ID = "trial"
 _FOR_EVER_S = 90 * 366 * 86400.0
 """A wait that is longer has no limit."""
 
@@ -169,9 +171,8 @@ class _Trial(Cluster):
         async with self:
             if prepare is not None:
                 await prepare()
-            id_ = "trial"  # The same each time, so that `step_key()` is.
-            running = asyncio.create_task(self._workflow.run(*self._args, id=id_))
-            jumping = asyncio.create_task(self._hurry(id_, signals))
+            running = asyncio.create_task(self._run())
+            jumping = asyncio.create_task(self._hurry(signals))
             assert self._mortal is not None  # noqa: S101 - the node has a store
             dying = asyncio.create_task(self._mortal.dead.wait())
             await asyncio.wait({running, dying, jumping}, return_when=asyncio.FIRST_COMPLETED)
@@ -179,7 +180,7 @@ class _Trial(Cluster):
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)
                 await self._replace_node()
-                running = asyncio.create_task(self._workflow.run(*self._args, id=id_))
+                running = asyncio.create_task(self._run())
             try:
                 await asyncio.wait({running, jumping}, return_when=asyncio.FIRST_COMPLETED)
                 self.result = await (jumping if jumping.done() else running)
@@ -195,6 +196,14 @@ class _Trial(Cluster):
                 await check()
             return _Outcome(ended, await self._maps())
 
+    async def _run(self) -> Any:
+        """Start the run unless it has started, and return its result."""
+        workflow = self._workflow
+        start = workflow.to_start(self._args, {}, Options(id=_ID, queue=workflow.queue), None, _ID)
+        # Each trial has an empty engine. So the id is new, and `step_key()` is the same in all of them.
+        await workflow.runs().start(msgspec.structs.replace(start, is_unique=True))
+        return await workflow.handle(_ID).result()
+
     async def _replace_node(self) -> None:
         dead = await self.kill(0)
         node = await self.add()
@@ -203,9 +212,9 @@ class _Trial(Cluster):
             if member.id == dead.id:
                 await membership.membership.evict(member)
 
-    async def _hurry(self, id_: str, signals: Sequence[tuple[Signal[Any], Any]]) -> NoReturn:
+    async def _hurry(self, signals: Sequence[tuple[Signal[Any], Any]]) -> NoReturn:
         """Give the run its signals, and move the clocks to the time for which it waits."""
-        path, unsent = self._workflow.handle(id_).path, list(signals)
+        path, unsent = self._workflow.handle(_ID).path, list(signals)
         while True:
             await asyncio.sleep(0.002)
             if not self.nodes:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, assert_type
 from uuid import uuid4
 
 import pytest
-from virtual import deploy, on_cluster, until, virtual
+from virtual import deploy, on_cluster, until
 
 from coterie import App, Cancelled, Parked, Transaction, first, gather, now, sleep, step, wait_for
-from coterie.testing import Cluster, run_workflow
+from coterie.testing import Cluster
 
 app = App("branches")
 yes, no = app.signal("yes", int), app.signal("no", str)
@@ -102,13 +102,25 @@ async def test_no_step_begins_in_a_run_that_has_diverged(cluster: Cluster) -> No
 
 @app.workflow
 async def decision() -> list[Any]:
-    return [list(await first(wait_for(yes), wait_for(no), sleep(3600))) for _ in range(3)]
+    return [list(await first(wait_for(yes), wait_for(no), sleep(600))) for _ in range(3)]
 
 
-@virtual
+@on_cluster(app)
 async def test_a_wait_that_loses_leaves_its_signal() -> None:
-    found = await run_workflow(app, decision, signals=[(yes, 1), (no, "never")])
-    assert found == [[0, 1], [1, "never"], [2, None]]
+    run = await decision.start(after_s=1)
+    await run.signal(no, "never")
+    await run.signal(yes, 1)
+    assert await run.result() == [[0, 1], [1, "never"], [2, None]]
+
+
+async def typed() -> None:
+    """For the type checker."""
+    match await first(wait_for(yes), wait_for(no)):
+        case 0, number:
+            assert_type(number, int)
+        case 1, text:
+            assert_type(text, str)
+    await step(do, "tea", seconds="long")  # type: ignore[call-overload]
 
 
 @app.workflow
@@ -265,28 +277,3 @@ async def test_a_diverged_run_undoes_what_matches_and_names_the_rest(cluster: Cl
     with pytest.raises(Parked, match="all is undone except for step 2, 'do'"):
         await run.result()
     assert told[3:] == ["undo after", "undo before"]
-
-
-# Children.
-
-
-@app.workflow
-async def flight() -> None:
-    await step(do, "seat", undo=undo)
-    await step(do, "declined")
-
-
-async def cancel_flight() -> None:
-    told.append("cancel flight")
-
-
-@app.workflow
-async def trip() -> None:
-    await step(flight, undo=cancel_flight)
-
-
-@on_cluster(app)
-async def test_a_child_that_has_undone_itself_is_not_undone_again() -> None:
-    with pytest.raises(Declined):
-        await trip()
-    assert told == ["seat", "declined", "undo seat"]

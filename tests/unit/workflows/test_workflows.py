@@ -196,7 +196,7 @@ async def test_a_child_is_parked_and_cancelled_with_its_parent() -> None:
 
 @app.workflow
 async def impatient(name: str) -> None:
-    await step(child, name, timeout_s=0.05, retry=Retry(attempts=1))
+    await step(child, name, timeout_s=0.05)
 
 
 @app.workflow

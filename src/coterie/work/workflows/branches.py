@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from ...calls.services import ErrorRegistry
@@ -87,13 +87,6 @@ class _Group:
             return None, self.errors[min(self.errors)]
         return self.call.result(self.values), None
 
-    def drop_rest(self) -> None:
-        """Begin no more branches."""
-        if self.rest is not None and isinstance(self.call.branches, Collection):
-            for coroutine in self.rest:
-                getattr(coroutine, "close", bool)()  # Or Python warns that it was never awaited.
-        self.rest = None
-
 
 class Branches(Mapping[str, Recorded]):
     """A body that has run up to its first calls, as a mapping of the open calls by position.
@@ -162,8 +155,6 @@ class Branches(Mapping[str, Recorded]):
         """End the coroutines that have not ended, the innermost first."""
         for branch in self._root.family():
             branch.body.close()
-            if branch.group is not None:
-                branch.group.drop_rest()
 
     def _take(self, call: Recorded, at: float) -> _Branch:
         self._now = max(self._now, at)
@@ -210,8 +201,6 @@ class Branches(Mapping[str, Recorded]):
         is_endless = isinstance(call, WaitCall) and call.timeout_s is None
         if cancel is None or (_stems_from(asked.handling, cancel) and not is_endless):
             return True
-        if isinstance(call, GatherCall):
-            _Group(call, branch).drop_rest()
         self._ready.append((branch, None, cancel.with_traceback(None)))
         return False
 
@@ -232,7 +221,7 @@ class Branches(Mapping[str, Recorded]):
                 group.running[index] = _Branch(body, group, index)
                 self._ready.append((group.running[index], None, None))
                 continue
-            group.drop_rest()
+            group.rest = None
             if body is not None and body.error is not None:
                 group.errors[index] = body.error
         if group.running:
@@ -291,7 +280,7 @@ def _cancel_groups(branch: _Branch) -> None:
         if group is None or group.winner is not None:
             return
         group.is_cancelled = True
-        group.drop_rest()
+        group.rest = None
 
 
 def _stems_from(error: BaseException | None, origin: BaseException) -> bool:

@@ -174,8 +174,11 @@ async def queries_of(runs: Runs, path: str) -> dict[str, bytes]:
 async def last_step_at(runs: Runs, head: Head) -> float:
     """Return when a run that is in progress has ended its last step, or when it began."""
     last = max(head.began, head.created)  # A fork has begun before it was created.
-    async for entries in pages(runs.store, runs.keys.journal(head.path, head.turn), size=_PAGE):
-        details = (read_record(entry.value).detail for entry in entries)
+    prefix = runs.keys.journal(head.path, head.turn)
+    async for entries in pages(runs.store, prefix, size=_PAGE):
+        details = (
+            read_record(entry.value).detail for entry in entries if "/" not in entry.key[len(prefix) :]
+        )
         last = max([last, *(read_detail(detail).at for detail in details if detail)])
     return last
 
@@ -219,6 +222,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         arguments=await payloads.keep(head.arguments),
         digest=head.digest,
         created=now,
+        salt=now,
         timeout_s=head.timeout_s,
         deadline=head.timeout_s and await runs.clock.after(head.timeout_s),
         began=head.began,  # What `now()` returned before the first step.

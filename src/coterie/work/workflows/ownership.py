@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ...errors import Conflict, InvalidArgument, LeaseLost
-from ...kernel import Journal, StepRecord
+from ...kernel import Journal, StepRecord, read_record
 from ...kernel.commits import erase, joined, size_of
 from ...kernel.executions import OUTAGES, is_cancelled, patiently
 from ...kernel.sessions.session import Session
@@ -26,7 +26,7 @@ from .body import Stuck
 from .keys import Keys
 from .payloads import MAX_BYTES, Payloads, pieces_of
 from .player import Lost
-from .records import SEEN, Head, encode, past_records, read_answers, read_signals
+from .records import SEEN, Head, Parent, encode, past_records, read_answers, read_signals
 from .runs import Runs
 from .steps import Recorded
 
@@ -218,6 +218,10 @@ class OwnedRun:
             stale = [key for key in others if key not in runs.keys.indexes(after)]
             stale += [mailbox.key] if mailbox.version != ABSENT else []
             ending = joined(ending, Commit(tuple(puts), tuple(stale), (mailbox,)))
+            if after.parent is not None:
+                ending = joined(
+                    ending, await self.answer(partial(self._copy_for, after.parent, after, ended.result))
+                )
             # The index goes last: while it exists, another node would finish the deletion.
             deletes = (*sorted(self.journal.keys), *pieces, index)
             room = runs.store.guarantees.max_commit_keys - size_of(ending)
@@ -231,6 +235,15 @@ class OwnedRun:
             self._wrote(after, version)
             await self.delete(deletes[room:])
         return version is not None
+
+    async def _copy_for(self, parent: Parent, head: Head, result: bytes) -> Commit:
+        """Return the write of the run's last head to its parent's journal, if that still has the entry."""
+        entry = await self.runs.store.get(parent.key)
+        if entry is None or read_record(entry.value).name != self.path:
+            return Commit()
+        kept = await self.payloads.keep(result, under=self.runs.keys.pieces(parent.path))
+        copy = StepRecord(self.path, b"", encode(msgspec.structs.replace(head, arguments=b"", result=kept)))
+        return Commit((Put(parent.key, encode(copy)),), (), (Check(parent.key, entry.version),))
 
     async def _retained(self, head: Head, past: bytes) -> tuple[Head, list[Put]]:
         """Return the head of an ended run as it is stored, and the other entries that expire with it."""

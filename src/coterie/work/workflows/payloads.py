@@ -85,8 +85,11 @@ class Payloads(Seals):
         """Return whether a value is stored as it is, so that there is no need to call `keep`."""
         return self._encryption is None and len(value) <= INLINE_BYTES
 
-    async def keep(self, value: bytes, lease: int = 0) -> bytes:
-        """Return what to keep of a value; write its pieces, if it is large. `TooLarge` above 64 MiB."""
+    async def keep(self, value: bytes, lease: int = 0, under: str = "") -> bytes:
+        """Return what to keep of a value; write its pieces, if it is large. `TooLarge` above 64 MiB.
+
+        The pieces belong to this run, unless `under` is the prefix of another one's.
+        """
         kept = self.seal(value)
         if len(kept) <= INLINE_BYTES:
             return kept
@@ -96,7 +99,7 @@ class Payloads(Seals):
                 hint="keep it elsewhere, and pass on where it is",
             )
         self.has_pieces = True
-        prefix = f"{self._prefix}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
+        prefix = f"{under or self._prefix}{hashlib.blake2b(kept, digest_size=12).hexdigest()}/"
         size = min(_PIECE_BYTES, self._store.guarantees.max_value_bytes)
         starts = range(0, len(kept), size)
         for number, start in enumerate(starts):

@@ -29,6 +29,7 @@ __all__ = [
     "Cause",
     "Detail",
     "Head",
+    "Parent",
     "Receipt",
     "Status",
     "checked_id",
@@ -140,6 +141,14 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
     """That of the run, if the signal is an update."""
 
 
+class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The run that a child is a step of."""
+
+    path: str
+    key: str
+    """Of the entry in its journal that gets a copy of the child's last head."""
+
+
 class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of a run. Times are in seconds since 1970."""
 
@@ -151,6 +160,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     digest: bytes
     """Of the arguments that the run was started with."""
     created: float
+    salt: float = 0.0
+    """What tells the keys of its steps from those of an earlier run with this id."""
+    parent: Parent | None = None
     began: float = 0.0
     """When a node took it for the first time, or when its last turn began."""
     turn: int = 0

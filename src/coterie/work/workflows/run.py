@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Any, cast
 
@@ -13,12 +13,10 @@ import msgspec
 from ...calls.resilience.stepping import within
 from ...errors import (
     Cancelled,
-    Conflict,
     CoterieError,
     DeadlineExceeded,
     Diverged,
     InvalidArgument,
-    NotFound,
     Outcome,
     Parked,
     RemoteError,
@@ -29,18 +27,18 @@ from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
 from ...kernel.executions import Again, Done, Execution, Failed, RetryPolicy, is_outage
 from ...kernel.telemetry.logs import redact, unexpected
 from ...kernel.telemetry.tracing import UNTRACED, Span
-from ...kernel.tenancy import tenant_prefix
 from ...ports.codec import UNENCODABLE
 from ...ports.context import CURRENT, Call
 from ...ports.store import Commit
 from .body import Stuck
+from .children import Child
 from .definition import WorkflowDefinition
 from .order import NumberedStep
 from .ownership import OwnedRun
 from .payloads import INLINE_BYTES
 from .playback import Playback
 from .player import Left, Lost, Player
-from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, path_of, read_detail
+from .records import UNDO, Cause, Detail, Head, Status, clipped, encode, read_detail
 from .runs import Runs
 from .steps import (
     ContinueCall,
@@ -51,7 +49,6 @@ from .steps import (
     StepCall,
     UndoCall,
     WaitCall,
-    isolated,
 )
 from .tracing import playing, starting, stepping
 from .waits import Waits
@@ -258,22 +255,8 @@ class Run(OwnedRun, Player):
         """
         if not isinstance(call.function, Workflow):
             return unsure
-        runs, key = self.runs, self.key_of(call)
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
-        id_, who = RunningStep(key, self).step_key, self.head.principal
-        if call.function.per_tenant and who is not None and who.tenant:
-            id_ = tenant_prefix(call.function, who.tenant) + id_
-        path = path_of(call.function.name, id_)
-        try:
-            with suppress(Conflict):  # It is past its pivot, so it runs to its end.
-                await self.answer(partial(runs.cancel, path))
-            child = await self.waits.child(call, runs.wait(path))
-        except NotFound:  # It never started.
-            return False
-        if child.status is Status.PARKED:
-            raise Stuck(f"the child run {path} is parked. Resume it, and then this one")
-        # One that was terminated has an error, and one with several turns has forgotten steps.
-        return child.status is Status.DONE or bool(child.error or child.turn)
+        return await Child(self, self.waits, call, self.key_of(call)).cancel()
 
     def act(self, call: Recorded, *, unsure: bool) -> Coro[StepRecord]:
         """Execute a step or its undo, sleep, or wait for a signal; return the record."""
@@ -347,7 +330,7 @@ class Run(OwnedRun, Player):
         async with supervisor.admit(execution, policy, after=after, deaths=deaths) as verdict:
             if verdict is not None:
                 return verdict
-            if call.timeout_s is not None and not undoes:
+            if call.timeout_s is not None and busy and not undoes:  # A child has a deadline of its own.
                 until = asyncio.get_running_loop().time() + call.timeout_s
             self._busy += busy
             try:
@@ -409,15 +392,14 @@ class Run(OwnedRun, Player):
         )
 
         def work() -> Coro[Any]:
-            start: Any = (
-                function.options(id=running.step_key).run if isinstance(function, Workflow) else function
-            )
-            working: Any = start(*isolated(call.arguments))
+            given = (call.undo_arguments if undoes else call.arguments).isolated()
+            if isinstance(function, Workflow):
+                child = Child(self, self.waits, call, key)
+                return child.run(function, given, None if undoes else call.timeout_s)
+            working: Any = function(*given.positional, **given.keywords)
             if not asyncio.iscoroutine(working):
                 raise Stuck(f"the step {call.name!r} is not an `async def` function")
-            if until is not None:
-                return within(working, until, partial(_late, call))
-            return self.waits.child(call, working) if isinstance(function, Workflow) else working
+            return working if until is None else within(working, until, partial(_late, call))
 
         with span or UNTRACED:
             result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
@@ -510,11 +492,15 @@ class Run(OwnedRun, Player):
         return self._is_final(function, error) and not isinstance(error, Lost | Left | Parked)
 
     def _is_final(self, function: object, error: BaseException) -> bool:
-        """Return whether another attempt would end in the same way, as after a failed child."""
-        if isinstance(error, Lost | Left | Stuck) or self.is_declared(error):
+        """Return whether another attempt would end in the same way, as after any end of a child."""
+        if (
+            isinstance(error, Lost | Left | Stuck)
+            or isinstance(function, Workflow)
+            or self.is_declared(error)
+        ):
             return True
         if isinstance(error, RemoteError):
-            return isinstance(function, Workflow)
+            return False
         return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
 
 

@@ -54,6 +54,7 @@ from .records import (
     SEEN,
     Cause,
     Head,
+    Parent,
     Receipt,
     Status,
     encode,
@@ -97,6 +98,9 @@ class Start(msgspec.Struct, frozen=True):
     """A signal for the run, whether it is new or not."""
     awaited: bool = False
     """Whether the caller goes on to wait for the run."""
+    is_unique: bool = False
+    """Whether no earlier run can have had this id."""
+    parent: Parent | None = None
 
 
 class Runs:
@@ -222,6 +226,8 @@ class Runs:
             arguments=await payloads.keep(start.arguments),
             digest=payloads.mark(start.digest),
             created=now,
+            salt=0.0 if start.is_unique else now,
+            parent=start.parent,
             due=max(due, now),
             timeout_s=timeout_s,
             deadline=timeout_s and await self.clock.after(max(0.0, due - now) + timeout_s),

@@ -6,7 +6,7 @@ import functools
 import hashlib
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
@@ -17,6 +17,7 @@ from typing import (
     Literal,
     NamedTuple,
     NoReturn,
+    ParamSpec,
     Protocol,
     TypeAlias,
     TypeVar,
@@ -37,6 +38,7 @@ from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
 
 __all__ = [
+    "Arguments",
     "Asked",
     "Body",
     "ContinueCall",
@@ -53,7 +55,6 @@ __all__ = [
     "body_here",
     "first",
     "gather",
-    "isolated",
     "now",
     "patched",
     "sleep",
@@ -67,6 +68,7 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
+P = ParamSpec("P")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 Coro: TypeAlias = Coroutine[Any, Any, R]
@@ -74,6 +76,8 @@ Coro: TypeAlias = Coroutine[Any, Any, R]
 
 _MAX_BRANCHES = 1000
 """How many branches of one call run side by side."""
+_OPTIONS = ("undo", "retry", "timeout_s", "pivot", "repeatable", "name")
+_APART = "give the function its argument by position, or with functools.partial"
 _IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
 
@@ -113,12 +117,33 @@ class Body:
     def forked(self, task: object) -> None:
         """Do nothing: a body cannot await a task."""
 
+    def claim(self, name: str) -> str:
+        """Return a name that the program gives to a step; raise `InvalidArgument` if another step has it."""
+        if name in self.names:
+            raise InvalidArgument(
+                f"two steps of this run are called {name!r}", hint="give one of them another name"
+            )
+        self.names.add(name)
+        return name
+
     def number(self, name: str) -> str:
         """Return the position of the call that is being made. Positions sort in the order of the calls."""
         self._calls += 1
         position = f"{self.prefix}{self._calls:06}"
         self.pending[position] = name
         return position
+
+
+class Arguments(msgspec.Struct, frozen=True):
+    """What a step or its undo is called with."""
+
+    positional: tuple[Any, ...]
+    keywords: dict[str, Any]
+
+    def isolated(self) -> Arguments:
+        """Return a copy. A replay skips the step, so the body must not see what a step changes."""
+        is_plain = _IMMUTABLE.issuperset(map(type, (*self.positional, *self.keywords.values())))
+        return self if is_plain else Arguments(*deepcopy((self.positional, self.keywords)))
 
 
 class StepCall(msgspec.Struct, frozen=True, eq=False):
@@ -128,11 +153,12 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
     position: str
     name: str
     function: Callable[..., Awaitable[Any]]
-    arguments: tuple[Any, ...]
+    arguments: Arguments
     digest: bytes
     """Of the arguments."""
     result: Codec[Any]
     undo: Callable[..., Awaitable[object]] | None
+    undo_arguments: Arguments
     retry: Retry | None
     timeout_s: float | None
     pivot: bool
@@ -246,9 +272,11 @@ class RunningStep(NamedTuple):
     @property
     def step_key(self) -> str:
         """The idempotency key of the step, also in its undo."""
-        return hashlib.blake2b(self.key.removesuffix(UNDO).encode(), digest_size=16).hexdigest()
+        text = f"{self.key.removesuffix(UNDO)} {self.run.head.salt!r}"
+        return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
+@overload
 def step(
     fn: Callable[[*Ts], Awaitable[R]],
     /,
@@ -259,34 +287,56 @@ def step(
     pivot: bool = False,
     repeatable: bool = False,
     name: str = "",
-) -> Coro[R]:
-    """Call `fn(*args)` and record the result. When the body is replayed, return the recorded result.
+) -> Coro[R]: ...
+@overload
+def step(fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
+def step(  # type: ignore[misc] # it takes them all
+    fn: Any,
+    /,
+    *args: Any,
+    undo: Any = None,
+    retry: Retry | None = None,
+    timeout_s: float | None = None,
+    pivot: bool = False,
+    repeatable: bool = False,
+    name: str = "",
+    **kwargs: Any,
+) -> Coro[Any]:
+    """Call `fn(*args, **kwargs)` and record the result. A replay of the body returns the recorded result.
 
     A transaction takes effect exactly once. Any other function runs at least once, because its node may die
     before the result is recorded. Its changes through handles still happen once, and `step_key()` is the same
     on every attempt. `fn` and `undo` get copies of the arguments.
 
-    If the run later fails or is cancelled, `undo(*args)` runs. A transaction is undone only if it committed.
-    Any other step is undone if it may have had an effect, so its `undo` must also be correct if it had none.
+    If the run later fails or is cancelled, `undo` is called with the same arguments. A transaction is undone
+    only if it committed. Any other step is undone if it may have had an effect, so its `undo` must also be
+    correct if it had none.
 
     `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
     each attempt. Errors that the app declares are raised at once, without retries. An outage is no attempt.
     A `repeatable` step is safe to run again from the top: it gets no journal, and never diverges.
+    A workflow runs as a child, only once, and `timeout_s` limits its whole run.
 
     A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
     unless the pivot itself raises a declared error or certainly had no effect.
 
     If you give the step a `name`, it must be unique within the run.
+
+    `fn` and `undo` may be a `functools.partial`. Use that for keyword arguments beside options, so that type
+    checkers see both, and for a parameter that has the name of an option.
     """
     body = body_here("step(...)")
-    default_name, result = _described(fn, undo, len(args))
-    if name in body.names:
-        raise InvalidArgument(
-            f"two steps of this run are called {name!r}", hint="give one of them another name"
-        )
-    if name:
-        body.names.add(name)
-    name = name or default_name
+    fn, given = _unwrapped(fn, args, kwargs)
+    undo, for_undo = _unwrapped(undo, args, kwargs)
+    default_name, result, unused = _described(fn, len(given.positional), tuple(given.keywords))
+    for option, value in zip(_OPTIONS, (undo, retry, timeout_s, pivot, repeatable, name), strict=True):
+        if value and option in unused:
+            why = f"{option!r} is both an option of step and a parameter of {default_name}"
+            raise InvalidArgument(why, hint=_APART)
+    if undo is not None:
+        _check_fit(undo, len(for_undo.positional), tuple(for_undo.keywords))
+        for_undo = for_undo.isolated()  # The body may change them before the undo runs.
+    name = body.claim(name) if name else default_name
     if not name:
         raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
     if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
@@ -296,23 +346,11 @@ def step(
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    recognized = digest(name, args)
-    kept = args if undo is None else isolated(args)  # The body may change them before the undo runs.
+    recognized = digest(name, given if given.keywords else given.positional)
+    given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
+    options = retry, timeout_s, pivot, repeatable
     return ask(
-        StepCall(
-            body,
-            body.number(name),
-            name,
-            fn,
-            kept,
-            recognized,
-            result,
-            undo,
-            retry,
-            timeout_s,
-            pivot,
-            repeatable,
-        )
+        StepCall(body, body.number(name), name, fn, given, recognized, result, undo, for_undo, *options)
     )
 
 
@@ -363,7 +401,7 @@ def gather(*branches: Any, limit: int = _MAX_BRANCHES) -> Coro[Any]:
         raise InvalidArgument(f"the limit of gather must be from 1 to {_MAX_BRANCHES}, not {limit!r}")
     given = _given(branches)
     result = tuple if given is branches else list
-    return ask(
+    return _branch_out(
         GatherCall(body=body, position=body.number("gather"), branches=given, limit=limit, result=result)
     )
 
@@ -411,8 +449,18 @@ def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
 
 
 @coroutine
+def _branch_out(call: GatherCall) -> Generator[Any, Any, Any]:
+    try:
+        return (yield from ask(call))
+    finally:  # Or Python warns of the branches that a cancel has kept from beginning.
+        for branch in call.branches if isinstance(call.branches, Collection) else ():
+            if inspect.iscoroutine(branch):
+                branch.close()
+
+
+@coroutine
 def _race(call: GatherCall) -> Generator[Any, Any, tuple[int, Any]]:
-    race: Race = yield from ask(call)
+    race: Race = yield from _branch_out(call)
     for lost in race.to_undo:
         yield from ask(UndoCall(body=call.body, position=lost.position, name=f"undo {lost.name}", step=lost))
     if race.error is not None:
@@ -479,37 +527,50 @@ def body_here(what: str) -> Body:
     return body
 
 
-def isolated(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return a copy of arguments. A replay skips the step, so the body must not see what a step changes."""
-    return arguments if _IMMUTABLE.issuperset(map(type, arguments)) else deepcopy(arguments)
-
-
 def _name_of(function: Any) -> str:
     return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
 
 
-def _misfit(function: Any, count: int) -> str:
-    """Return why a function cannot be called with so many arguments, or nothing."""
-    called: Any = function
-    if isinstance(function, SelfRecording):
-        called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
-    if inspect.isroutine(called):
-        with suppress(ValueError):  # A C function may have no signature.
-            try:
-                signature_of(called, follow_wrapped=False).bind(*range(count))
-            except TypeError as error:
-                return str(error)
-    return ""
+def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
+    """Return a function with all its arguments, including those of a `partial` if they are plain values."""
+    if type(function) is functools.partial:
+        with suppress(*UNENCODABLE):
+            canonical((function.args, function.keywords))
+            return function.func, Arguments((*function.args, *args), function.keywords | kwargs)
+    return function, Arguments(args, kwargs)
 
 
 @functools.lru_cache(maxsize=4096)
-def _described(function: Any, undo: Any, count: int) -> tuple[str, Codec[Any]]:
-    """Check that a step and its undo take `count` arguments; return the step's name and result codec."""
-    for each in (function, undo):
-        if each is not None and (misfit := _misfit(each, count)):
-            raise InvalidArgument(f"{_name_of(each)} does not take the arguments of the step: {misfit}")
+def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozenset[str]:
+    """Check that a function takes these arguments; return the names of its other parameters."""
+    called: Any = function
+    if isinstance(function, SelfRecording):
+        called, count = called.__wrapped__, count + 1  # It gets its transaction as well.
+    elif hasattr(function, "continue_as_new"):  # A workflow.
+        called = called.__wrapped__
+    if not inspect.isroutine(called):
+        return frozenset()
     try:
-        return _name_of(function), result_codec(function)
+        signature = signature_of(called, follow_wrapped=False)
+        bound = signature.bind(*range(count), **dict.fromkeys(keywords))
+    except ValueError:  # A C function may have no signature.
+        return frozenset()
+    except TypeError as error:
+        raise InvalidArgument(
+            f"{_name_of(function)} does not take the arguments of the step: {error}",
+            hint=_APART if any(repr(option) in str(error) for option in _OPTIONS) else None,
+        ) from None
+    return frozenset(signature.parameters.keys() - bound.arguments.keys())
+
+
+@functools.lru_cache(maxsize=4096)
+def _described(
+    function: Any, count: int, keywords: tuple[str, ...]
+) -> tuple[str, Codec[Any], frozenset[str]]:
+    """Return the name of a step, the codec of its result, and the parameters that get no argument."""
+    unused = _check_fit(function, count, keywords)
+    try:
+        return _name_of(function), result_codec(function), unused
     except InvalidConfiguration as error:
         why = f"the result of the step {_name_of(function)!r}: {error.message}"
         raise InvalidConfiguration(why, hint=error.hint) from error

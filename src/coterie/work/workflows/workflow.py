@@ -81,14 +81,7 @@ class Handle(Generic[R]):
             return replace(head, arguments=b"", result=await runs.payloads(self.path).read(head.result))
 
         head = await recorded(f"result of {self.path}", settled, Head, keys=self.workflow.encrypt)
-        load_session(head.seen)
-        if head.status is Status.DONE:
-            # The run may be one of another version.
-            began: WorkflowDefinition[..., R] = runs.workflows.get(head.workflow, self.workflow)
-            return began.result.decode(head.result)
-        if head.cause is not None and head.has_ended:
-            raise runs.errors.from_failure(head.cause.failure)
-        raise Parked(f"the run {self.path} is parked: {head.error}", hint="fix the cause, then resume it")
+        return self.workflow.result_of(head)
 
     async def status(self) -> RunStatus:
         """Return where the run is now, without waiting for it. Raises `NotFound` if there is none."""
@@ -448,6 +441,17 @@ class Workflow(WorkflowDefinition[P, R]):
             options = msgspec.structs.replace(options, key=prefix + options.key)
         id_ = prefix + (id_ or runs.entropy.identifier())
         return Start(self, id_, arguments, recognized, options, message)
+
+    def result_of(self, head: Head) -> R:
+        """Return the result in the head of a run that has ended or is parked, or raise its error."""
+        load_session(head.seen)
+        if head.status is Status.DONE:
+            # The run may be one of another version.
+            began: WorkflowDefinition[..., R] = self.runs().workflows.get(head.workflow, self)
+            return began.result.decode(head.result)
+        if head.cause is not None and head.has_ended:
+            raise self.runs().errors.from_failure(head.cause.failure)
+        raise Parked(f"the run {head.path} is parked: {head.error}", hint="fix the cause, then resume it")
 
     def id_prefix(self) -> str:
         """Return what the stored ids of the caller's runs begin with. Empty without `per_tenant`."""
