@@ -32,7 +32,17 @@ from .generator import Generated, Program, command, view
 from .output import Row, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines
 
-__all__ = ["cancel", "fork", "list_workflow_runs", "resume", "retry", "show", "signal", "terminate"]
+__all__ = [
+    "cancel",
+    "fork",
+    "list_workflow_runs",
+    "restart",
+    "resume",
+    "retry",
+    "show",
+    "signal",
+    "terminate",
+]
 
 _MAX_SHOWN = 400
 """How many characters of a value a person reads."""
@@ -178,6 +188,7 @@ def _print_changed(done: str, outcome: changes.Changed, given: SimpleNamespace) 
 
 cancel: Generated = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))
 resume: Generated = view(changes.resume_runs)(partial(_print_changed, "was resumed"))
+restart: Generated = view(changes.restart_runs)(partial(_print_changed, "begins its step anew"))
 retry: Generated = view(changes.retry_runs)(partial(_print_changed, "runs again"))
 terminate: Generated = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
 fork: Generated = view(changes.fork_runs)(partial(_print_changed, "has started"))

@@ -66,6 +66,8 @@ class Runtime:
     `fail` shuts the node down when it must not continue.
     """
 
+    supervisor: Supervisor
+
     def __init__(
         self,
         app: Declarations,

@@ -37,6 +37,7 @@ from coterie import (
 from coterie.kernel.executions import execution
 from coterie.state.strong import Transactional
 from coterie.testing import Cluster
+from coterie.work.workflows.history import restart
 
 
 class Twice:
@@ -477,3 +478,70 @@ async def test_a_restart_does_not_reset_the_attempts() -> None:
             await run.result()
         assert len(attempts) == 3
         assert min(later - earlier for earlier, later in itertools.pairwise(attempts)) >= 20
+
+
+@virtual
+async def test_a_step_controls_another_run_once() -> None:
+    app = App("control")
+    twice, begun = Twice(app), app.counter("begun")
+
+    async def fail() -> None:
+        await begun.add("runs")
+        raise InvalidArgument("as always")
+
+    @app.workflow
+    async def doomed() -> None:
+        await step(fail)
+
+    run = doomed.handle("a")
+
+    async def ended() -> None:
+        with pytest.raises(InvalidArgument):
+            await run.result()
+        await asyncio.sleep(5)
+
+    async def control() -> str:
+        await run.retry()
+        await ended()
+        return (await run.fork("fail")).id
+
+    async with Cluster(app, nodes=1):
+        await doomed.start(id="a")
+        await ended()
+        first, second = await twice(control, lambda: asyncio.sleep(5))
+        await asyncio.sleep(5)
+        assert first == second
+        assert await begun.get("runs") == 3  # The start, the retry and the fork.
+
+
+@virtual
+async def test_a_person_restarts_a_step_that_has_diverged() -> None:
+    app = App("restart")
+    done, attempts = app.counter("done"), itertools.count()
+
+    async def prepare() -> None:
+        await done.add("prepared")
+
+    async def wander() -> None:
+        attempt = next(attempts)
+        await done.add(f"attempt {attempt}")
+        if not attempt:
+            raise ConnectionError("only this once")
+
+    @app.workflow
+    async def work() -> None:
+        await step(prepare)
+        await step(wander)
+
+    async with Cluster(app, nodes=1):
+        run, runs = await work.start(), work.runs()
+        for _ in range(2):
+            with pytest.raises(Parked, match="wander"):
+                await run.result()
+            await run.resume()
+        with pytest.raises(Parked):
+            await run.result()
+        assert await restart(runs, run.path)
+        await run.result()
+        assert not await restart(runs, run.path)
+        assert [each async for each in done.scan()] == [("attempt 0", 1), ("attempt 4", 1), ("prepared", 1)]

@@ -14,7 +14,7 @@ import msgspec
 from ...errors import Conflict, CoterieError, InvalidArgument, NotFound, Overloaded, most_similar
 from ...kernel import Declarations, Runtime
 from ...work.workflows import Head, Runs, Signal, Status
-from ...work.workflows.history import Filter, find_runs, fork, runs_in_pages, terminate
+from ...work.workflows.history import Filter, find_runs, fork, restart, runs_in_pages, terminate
 from .registry import PROGRESS, Cli, action
 from .text import counted
 from .values import Json
@@ -24,6 +24,7 @@ __all__ = [
     "Changed",
     "cancel_runs",
     "fork_runs",
+    "restart_runs",
     "resume_runs",
     "retry_runs",
     "signal_runs",
@@ -102,6 +103,12 @@ _RESUME = Change(
     (Status.PARKED,),
     lambda head: head.status is Status.PARKED,
     _if_done(Runs.resume),
+)
+_RESTART = Change(
+    "let the steps where they stopped begin anew, which repeats what those have done",
+    (Status.PARKED,),
+    lambda head: head.status is Status.PARKED,
+    _if_done(restart),
 )
 _RETRY = Change(
     "start them again, from the beginning",
@@ -285,6 +292,19 @@ resume_runs: Callable[..., Awaitable[Changed]] = _declare(
     Examples:
         coterie workflows resume shop:app checkout/order-7
         coterie workflows resume shop:app --workflow checkout --yes
+    """,
+)
+restart_runs: Callable[..., Awaitable[Changed]] = _declare(
+    "restart",
+    _RESTART,
+    "Restarted the step of",
+    "The step where each run stopped forgets what it has done so far, and does it again.",
+    """Resume parked runs, and let the step where they stopped begin anew. Its effects so far happen again.
+
+    This is for a step that has diverged from its journal. Look at the data first.
+
+    Examples:
+        coterie workflows restart shop:app checkout/order-7
     """,
 )
 retry_runs: Callable[..., Awaitable[Changed]] = _declare(

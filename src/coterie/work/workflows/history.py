@@ -12,7 +12,7 @@ import msgspec
 from ...calls.resilience.stepping import within
 from ...errors import Cancelled, Conflict, DeadlineExceeded, InvalidArgument
 from ...kernel import Attempts, StepRecord, read_all, read_record
-from ...kernel.commits import in_parts
+from ...kernel.commits import erase, in_parts
 from ...kernel.reading import pages
 from ...ports.store import ABSENT, Check, Commit, Entry, Put
 from ...ports.wire import to_failure
@@ -43,6 +43,7 @@ __all__ = [
     "last_step_at",
     "queries_of",
     "read_run",
+    "restart",
     "runs_in_pages",
     "terminate",
 ]
@@ -250,6 +251,19 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
             await runs.store.commit(part)
     await runs.resume(to)
     return to
+
+
+async def restart(runs: Runs, path: str) -> bool:
+    """Resume a parked run with empty journals for its unfinished steps; return whether it was parked."""
+    head, version = await runs.find(path)
+    if head.status is not Status.PARKED:
+        return False
+    prefix = runs.keys.journal(path, head.turn)
+    names = {entry.key[len(prefix) :] for entry in await read_all(runs.store, prefix)}
+    unfinished = [prefix + name for name in names if name.partition("/")[0] not in names]
+    # From the end, so that an interruption leaves no gap.
+    await erase(runs.store, sorted(unfinished, reverse=True), (Check(runs.keys.head(path), version),))
+    return await runs.resume(path)
 
 
 async def terminate(runs: Runs, path: str) -> bool:

@@ -72,7 +72,7 @@ __all__ = ["POLL_S", "WAKE", "Runs", "Start", "lenders_here"]
 
 T = TypeVar("T")
 
-WAKE = Question[None, bool]("workflows")
+WAKE: Question[None, bool] = Question[None, bool]("workflows")
 """The message that tells a node that a run is due."""
 POLL_S = 5.0
 """How often a node looks for work, if nobody tells it of some."""
@@ -469,7 +469,7 @@ class Runs:
 
     # Changes of state.
 
-    async def cancel(self, path: str) -> bool:
+    async def cancel(self, path: str, step: Step = PLAIN) -> bool:
         """Let a run be undone by whichever node takes it. Its owner can write nothing more.
 
         Returns false if it has ended, or is being undone already. Raises `Conflict` after its pivot.
@@ -487,7 +487,7 @@ class Runs:
                 )
             return msgspec.structs.replace(head, cause=cause)
 
-        return await self._hand_over(path, cancelled)
+        return await self._hand_over(path, cancelled, step)
 
     async def time_out(self, path: str) -> None:
         """Cancel a run if its deadline has passed."""
@@ -501,11 +501,11 @@ class Runs:
 
         await self._hand_over(path, timed_out)
 
-    async def resume(self, path: str) -> bool:
+    async def resume(self, path: str, step: Step = PLAIN) -> bool:
         """Continue a parked run, and return whether it was parked."""
-        return await self._hand_over(path, lambda head: head if head.status is Status.PARKED else None)
+        return await self._hand_over(path, lambda head: head if head.status is Status.PARKED else None, step)
 
-    async def retry(self, path: str) -> bool:
+    async def retry(self, path: str, step: Step = PLAIN) -> bool:
         """Start a run again with its arguments, and return whether it had failed or was cancelled."""
         before, payloads = await self.read(path), self.payloads(path)
         arguments = before.arguments
@@ -531,14 +531,15 @@ class Runs:
                 arguments=arguments,
             )
 
-        return await self._hand_over(path, again)
+        return await self._hand_over(path, again, step)
 
-    async def _hand_over(self, path: str, change: Callable[[Head], Head | None]) -> bool:
+    async def _hand_over(self, path: str, change: Callable[[Head], Head | None], step: Step = PLAIN) -> bool:
         """Change a run and make it due now, unless `change` returns None; return whether it was changed."""
         async for _ in Attempts(self.entropy):
             head, version = await self.find(path)
             changed = change(head)
             if changed is None:
+                await step.saw(b"")
                 return False
             changed = changed.released(self.clock.time())
             if head.has_ended:  # As long as its last owner deletes the journal, that one has the index.
@@ -548,7 +549,7 @@ class Runs:
                         f"the journal of {path} is still being deleted", hint="try again in a moment"
                     )
             with suppress(Conflict):
-                await self.store.commit(self.keys.change(head, version, changed))
+                await step.commit(self.keys.change(head, version, changed), self.store.commit)
                 # The owner goes first, so that it interrupts its step before the undo starts.
                 if not await self._wake([node for node in self.nodes if node.id == head.owner]):
                     self._announce(changed)

@@ -14,8 +14,19 @@ import msgspec
 from msgspec.structs import replace
 
 from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked, TooLarge
-from ...kernel.executions import RecordedStep, begin_step, recorded
+from ...kernel.executions import (
+    Ask,
+    Intent,
+    NoEffects,
+    RecordedStep,
+    Step,
+    begin_step,
+    current_scope,
+    recorded,
+    recording,
+)
 from ...kernel.tenancy import tenant_prefix
+from ...ports import Entropy
 from ...ports.context import CURRENT, current, load_session, note_failure
 from ...state.strong.draft import Chore, Draft
 from .definition import WorkflowDefinition
@@ -98,7 +109,7 @@ class Handle(Generic[R]):
         progress is interrupted, and its writes through handles are refused. Raises `Conflict` if the run has
         reached its pivot.
         """
-        await _acting((await self._runs()).cancel(self.path))
+        await self._change("cancel", Runs.cancel)
 
     async def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled.
@@ -106,11 +117,12 @@ class Handle(Generic[R]):
         Works after a pivot, and if no node knows the workflow. `result()` then raises `Cancelled`. Children
         of the run keep running.
         """
-        await _acting(terminate(await self._runs(), self.path))
+        runs = await self._runs()
+        await _in_several_commits(f"terminate {self.path}", lambda *_: terminate(runs, self.path))
 
     async def resume(self) -> None:
         """Continue a parked run from the step where it stopped. Does nothing to other runs."""
-        await _acting((await self._runs()).resume(self.path))
+        await self._change("resume", Runs.resume)
 
     async def signal(self, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send the run a value of up to 32 KiB, which it receives with `wait_for`, now or later.
@@ -175,7 +187,7 @@ class Handle(Generic[R]):
 
     async def retry(self) -> None:
         """Restart a failed or cancelled run from the beginning. Does nothing to other runs."""
-        await _acting((await self._runs()).retry(self.path))
+        await self._change("retry", Runs.retry)
 
     async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
         """Start a new run that reuses this run's results before `step`, which is a name or a number.
@@ -183,9 +195,20 @@ class Handle(Generic[R]):
         The new run never undoes the steps that it reuses.
         """
         runs = await self._runs()
-        id = id or runs.entropy.identifier()  # noqa: A001
-        await _acting(fork(runs, self.path, step, self.workflow.id_prefix() + id))
-        return Handle(self.workflow, id)
+
+        async def copy(key: str, resent: bool) -> None:
+            new = Handle(self.workflow, id or key)
+            if not resent or await runs.store.get(runs.keys.head(new.path)) is None:
+                await fork(runs, self.path, step, self.workflow.id_prefix() + new.id)
+
+        key = await _in_several_commits(f"fork {self.path} at {step} as {id!r}", copy)
+        return Handle(self.workflow, id or key)
+
+    async def _change(self, verb: str, change: Callable[[Runs, str, Step], Coro[bool]]) -> None:
+        runs = await self._runs()
+        async with begin_step(f"{verb} {self.path}") as step:
+            if step.record is None:
+                await _acting(change(runs, self.path, step))
 
 
 class Starter(Generic[P, R]):
@@ -533,6 +556,20 @@ def _defer(draft: Draft, chore: Chore) -> None:
             CURRENT.reset(token)
 
     draft.defer(chore, as_caller)
+
+
+async def _in_several_commits(name: str, change: Callable[[str, bool], Coro[object]]) -> str:
+    """Call `change` with a key, and with whether an earlier attempt may have done so. Return the key."""
+    if isinstance(scope := current_scope(), NoEffects):
+        raise scope.refusal()
+    if (execution := recording()) is None:
+        await _acting(change(key := current().bindings[Entropy].identifier(), False))
+        return key
+    async with Intent(execution, Ask(name), is_effect=True) as intent:
+        if intent.record is None:
+            await _acting(change(intent.key, intent.resent))
+            await intent.replied(b"")
+    return intent.key
 
 
 async def _acting(change: Coro[A]) -> A:
