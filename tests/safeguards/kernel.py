@@ -16,7 +16,7 @@ from coterie.kernel.partitions.groups import Ownership
 from coterie.ports.background import cancel_and_wait
 from coterie.ports.store import Commit
 from coterie.work.actors.activation import Activation
-from coterie.work.schedules import schedule
+from coterie.work.schedules import runner
 
 from .switches import safeguard
 
@@ -86,7 +86,7 @@ def keep_failed_claims(patch: pytest.MonkeyPatch) -> None:
 @safeguard("takeover")
 def never_take_over(patch: pytest.MonkeyPatch) -> None:
     """The calls and the ticks of a dead node stay its own."""
-    decide = schedule.decide
+    decide = runner.decide
     claim = Replies._claim_under
 
     def without_a_lease(replies: Replies, lease: NodeLease, *rest: Any) -> Any:
@@ -98,13 +98,13 @@ def never_take_over(patch: pytest.MonkeyPatch) -> None:
         return decide(plan, policy, record, running, **others)
 
     patch.setattr(Replies, "_claim_under", without_a_lease)
-    patch.setattr(schedule, "decide", as_if_alive)
+    patch.setattr(runner, "decide", as_if_alive)
 
 
 @safeguard("ticks: one node decides")
 def decide_ticks_unchecked(patch: pytest.MonkeyPatch) -> None:
     """A node writes the record of a schedule whatever it has become, so several nodes run one tick."""
-    patch.setattr(schedule, "Commit", lambda puts, deletes, _checks: Commit(puts, deletes))
+    patch.setattr(runner, "Commit", lambda puts, deletes, _checks: Commit(puts, deletes))
 
 
 @safeguard("outliving the caller")

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from ..gateway.admin.jobs import JobSummary, TickSummary, find_job, jobs
+from ..kernel import Runtime
 from .generator import Program, command
 from .output import Row, echo, moment, pick, print_json, print_rows, span
 
@@ -23,8 +24,9 @@ def list_jobs(
     """Show what TARGET runs by `@app.every` and `@app.cron`: when, who runs it now, and how it went.
 
     With NAME, or with --history, it lists ticks, the newest last. The latest 50 of each are kept, and those
-    under way; ticks in a row that nobody was there for are one entry. No node need run: this reads the
-    store. Times are UTC, by the clocks of the nodes.
+    under way or parked; ticks in a row that nobody was there for are one entry. No node need run: this reads
+    the store. Times are UTC, by the clocks of the nodes. Of the schedules that code has added, it lists the
+    first 100 of each workflow. Their names are WORKFLOW:ID.
 
     Options:
         --history N: The last N ticks; of NAME by default all.
@@ -63,7 +65,11 @@ def backfill(program: Program, name: str, *, since: datetime, until: datetime) -
         coterie jobs backfill shop:app report --since 2026-12-01 --until 2026-12-08
     """
     times = since.replace(tzinfo=UTC), until.replace(tzinfo=UTC)
-    ticks = program.run(lambda runtime: find_job(runtime, name).backfill(*times))
+
+    async def start(runtime: Runtime) -> int:
+        return await (await find_job(runtime, name)).backfill(*times)
+
+    ticks = program.run(start)
     program.report(f"{name} has a run for each of these {ticks} ticks", job=name, ticks=ticks)
 
 
@@ -88,6 +94,9 @@ def _show_one(job: JobSummary, now: float) -> None:
     echo(f"next: {_next(job, now)}")
     for run in job.running:
         echo(f"runs now: {_runner(run, now)}")
+    for run in job.history:
+        if run.outcome == "parked":
+            echo(f"parked: {moment(run.tick)}; see `coterie jobs unpark TARGET {job.name} {run.tick}`")
     if not job.history:
         echo("No tick was due yet." if job.scheduled else "No node of the app has run yet.")
         return

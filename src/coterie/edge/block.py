@@ -29,7 +29,8 @@ from ..state.strong.binding import MapBinding
 from ..state.strong.catalog import Catalog
 from ..state.strong.transactions import Transactional, TransactionBinding
 from ..work.actors.spec import ActorSpec
-from ..work.schedules.schedule import Job, JobRunner, Tick
+from ..work.schedules import Job, Tick
+from ..work.schedules.runner import JobRunner
 from ..work.workflows.runs import Runs
 from .bindings import CentreRoute, CentreStore, EdgeAccess, centre_only
 from .client import Edge

@@ -18,7 +18,7 @@ from .secrets import Secret
 from .sessions.session import Session, open_session
 from .tenancy import Quota, Quotas
 
-__all__ = ["Declarations", "Startable", "checked_function", "checked_name"]
+__all__ = ["Declarations", "Startable", "Started", "checked_function", "checked_name"]
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
@@ -28,7 +28,7 @@ class _Named(Protocol):
     def name(self) -> str: ...
 
 
-class _Started(Protocol):
+class Started(Protocol):
     async def result(self) -> object: ...
 
 
@@ -36,7 +36,7 @@ class _Started(Protocol):
 class Startable(Protocol):
     """What a schedule starts once for each tick, and what then continues by itself: a workflow."""
 
-    def on_schedule(self, name: str) -> Callable[[float], Awaitable[_Started]]:
+    def on_schedule(self, name: str) -> Callable[[float], Awaitable[Started]]:
         """Return what starts the run of the schedule `name` for a tick, unless there is one.
 
         A tick is a time in seconds since 1970. Raises `InvalidConfiguration` if this takes other arguments.

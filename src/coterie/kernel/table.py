@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Generic, NamedTuple, TypeVar
 
@@ -60,13 +60,23 @@ class Table(Generic[T]):
         """Return the commit that deletes a record."""
         return Commit((), (self.prefix + key,), self._checks(key, expect))
 
-    async def update(self, key: str, change: Callable[[T | None], T], entropy: Entropy) -> None:
-        """Replace a record, or None, by what `change` makes of it. It may run several times."""
+    async def update(
+        self,
+        key: str,
+        change: Callable[[T | None], T],
+        entropy: Entropy,
+        *,
+        send: Callable[[Commit], Awaitable[int]] | None = None,
+    ) -> None:
+        """Replace a record, or None, by what `change` makes of it. It may run several times.
+
+        `send` makes the commit, in place of the Store.
+        """
         async for _ in Attempts(entropy):
             _, before, version = await self.get(key) or (key, None, ABSENT)
             commit = self.put(key, change(before), expect=version)
             with suppress(Conflict):
-                await self._store.commit(commit)
+                await (send or self._store.commit)(commit)
                 return
         raise Conflict(
             f"the record of {self._what} changed during each attempt to update it", hint="try again"

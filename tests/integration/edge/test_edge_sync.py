@@ -36,7 +36,7 @@ from coterie.node import Node, NodeConfig
 from coterie.state.merged import garbage
 from coterie.state.merged.block import ReplicationBlock
 from coterie.testing import Cluster
-from coterie.work.schedules.schedule import Tick
+from coterie.work.schedules import Tick
 
 
 async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:

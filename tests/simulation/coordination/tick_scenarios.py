@@ -21,9 +21,9 @@ from coterie.ports.store import Commit
 from coterie.ports.system import SystemClock, SystemEntropy
 from coterie.state.coordination import Coordination
 from coterie.testing.simulation import Violation, World
-from coterie.work.schedules import Cron, Job, JobPolicy, Tick, schedule
+from coterie.work.schedules import Cron, Job, JobPolicy, Tick, runner
 from coterie.work.schedules import machine as schedule_machine
-from coterie.work.schedules.schedule import JobRunner
+from coterie.work.schedules.runner import JobRunner
 
 DAY_S = 86400.0
 
@@ -151,8 +151,8 @@ def unconditional() -> None:
         def __new__(cls, puts: Any = (), deletes: Any = (), checks: Any = (), fences: Any = ()) -> Any:
             return Commit(puts, deletes, (), fences)
 
-    schedule.Commit = Blind  # type: ignore[attr-defined]
-    schedule._STAGGER_S = 0.0  # This one is not for safety: it spares the Store the others' attempts.
+    runner.Commit = Blind  # type: ignore[attr-defined]
+    runner._STAGGER_S = 0.0  # This one is not for safety: it spares the Store the others' attempts.
 
 
 def crashed_runs_forgotten() -> None:
@@ -163,7 +163,7 @@ def crashed_runs_forgotten() -> None:
         every = set() if record is None else {run.tick for run in record.runs if run.status == "running"}
         return decide(plan, policy, record, every, **others)
 
-    schedule.decide = blind
+    runner.decide = blind
 
 
 def unfenced() -> None:

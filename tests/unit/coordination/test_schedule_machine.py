@@ -9,7 +9,7 @@ import pytest
 
 from coterie.ports.store import Batch, Change
 from coterie.work.schedules import Every, JobPolicy, Run, RunStatus
-from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, finished
+from coterie.work.schedules.machine import Decided, ScheduleRecord, ScheduleView, Wait, decide, replaced
 
 TENS = Every(10)
 
@@ -38,19 +38,19 @@ def test_ticks_from_before_the_first_start_were_never_due() -> None:
     assert step(first.record, 105.0) == Wait(110.0)
 
 
+def finished(record: ScheduleRecord, run: Run) -> ScheduleRecord:
+    return replaced(record, run, msgspec.structs.replace(run, status=RunStatus.DONE))
+
+
 def test_a_tick_is_run_when_it_is_due_and_not_again() -> None:
     decided = step(ScheduleRecord(tick=101.0), 110.0)
     assert told(decided) == [(110.0, "running", 1)]
     assert isinstance(decided, Decided)
     assert step(decided.record, 112.0, alive=(110.0,)) == Wait(120.0)
     assert decided.run
-    over = finished(decided.record, decided.run, 113.0, None)
-    assert over is not None
+    over = finished(decided.record, decided.run)
     assert [run.status for run in over.runs] == [RunStatus.DONE]
     assert step(over, 114.0) == Wait(120.0)
-    failed = finished(decided.record, decided.run, 113.0, "ValueError: no")
-    assert failed is not None
-    assert failed.runs[0].error == "ValueError: no"
 
 
 DAY_S = 86400.0
@@ -120,7 +120,7 @@ def test_all_missed_ticks_are_run_one_after_the_other(overlap: str) -> None:
         if decided.run.tick < 130:
             during = step(decided.record, 142.0, (decided.run.tick,), missed="all", overlap=overlap)
             assert isinstance(during, Wait), "what was missed did not overlap with it"
-        after = finished(decided.record, decided.run, 142.0, None)
+        after = finished(decided.record, decided.run)
         assert after
         record = after
     assert ran == [110.0, 120.0, 130.0, 140.0]
@@ -132,7 +132,7 @@ def test_what_becomes_of_a_tick_that_finds_another_run() -> None:
     assert told(step(record, 121.0, overlap="skip", **busy))[1:] == [(120.0, "skipped", 1)]
     assert isinstance(step(record, 121.0, overlap="queue", **busy), Wait)
     assert told(step(record, 121.0, overlap="allow", **busy))[1:] == [(120.0, "running", 1)]
-    over = finished(record, record.runs[0], 122.0, None)
+    over = finished(record, record.runs[0])
     assert told(step(over, 122.0, overlap="queue"))[1:] == [(120.0, "running", 1)]
 
 
@@ -144,11 +144,11 @@ def test_what_becomes_of_a_run_whose_node_died() -> None:
     assert (again.tick, again.attempt, again.node) == (110.0, 2, "n")
     assert told(step(record, 112.0, crashed="leave")) == [(110.0, "crashed", 1)]
     tenth = ScheduleRecord(tick=110.0, runs=(Run(tick=110.0, status=RunStatus.RUNNING, attempt=10),))
-    assert told(step(tenth, 112.0)) == [(110.0, "crashed", 1)]
+    assert told(step(tenth, 112.0)) == [(110.0, "running", 1)], "its neighbour may have killed those nodes"
     # The dead one comes back and wants to say that it is done: it is not its run any more.
     decided = step(record, 112.0)
     assert isinstance(decided, Decided)
-    assert finished(decided.record, dead, 113.0, None) is None
+    assert finished(decided.record, dead) == decided.record
 
 
 def test_the_history_is_bounded_and_running_ones_stay_in_it() -> None:
@@ -162,7 +162,7 @@ def test_the_history_is_bounded_and_running_ones_stay_in_it() -> None:
         if slow is None:
             slow, record = decided.run, decided.record
             continue
-        after = finished(decided.record, decided.run, number * 10.0, None)
+        after = finished(decided.record, decided.run)
         assert after
         record = after
     assert slow in record.runs

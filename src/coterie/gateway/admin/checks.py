@@ -128,6 +128,10 @@ CHECKS: Mapping[str, Check] = {
         "warning", "workflows", "coterie workflows resume TARGET {0}",
         "A parked run neither continues nor undoes its steps until you resume it.",
     ),
+    "parked_ticks": Check(
+        "warning", "jobs", "coterie jobs unpark TARGET {0} {tick}",
+        "A parked tick has had some of its effects, and stays half done until you resume, restart or end it.",
+    ),
     "dead_letters": Check(
         "warning", "topics", "coterie topics dead-letters show TARGET {0}",
         "These events stay unhandled until you replay them. Other events are not held up.",

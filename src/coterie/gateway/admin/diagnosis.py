@@ -20,6 +20,7 @@ from ...ports import Durability
 from ...state.coordination.inspection import Queue, deadlocks
 from ...state.strong.two_phase import GlobalTransaction
 from ...work.schedules.inspection import JobState
+from ...work.schedules.machine import MAX_PARKED
 from ...work.workflows.records import Head
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
@@ -243,8 +244,14 @@ def _locks(facts: Facts) -> Iterator[Finding]:
 
 def _jobs(facts: Facts) -> Iterator[Finding]:
     for state in facts.jobs:
-        ended = [run for run in state.history if run.status in {"done", "failed", "crashed"}]
-        if ended and (last := ended[-1]).status != "done" and not state.paused:
+        if parked := state.parked:
+            full = ", and begins no further one" if len(parked) >= MAX_PARKED else ""
+            summary = f"The job {state.job.name} has {counted(len(parked), 'parked tick')}{full}"
+            yield finding(
+                "parked_ticks", f"{summary}: {parked[0].error}", state.job.name, tick=parked[0].tick
+            )
+        ended = [run for run in state.history if run.status in {"done", "failed", "crashed", "parked"}]
+        if ended and (last := ended[-1]).status in {"failed", "crashed"} and not state.paused:
             summary = f"The last run of the job {state.job.name} failed: {last.error or 'its node died'}"
             yield finding("job_failed", summary, state.job.name)
 

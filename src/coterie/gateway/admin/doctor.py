@@ -21,8 +21,8 @@ from ...kernel.questions import TIMEOUT_S
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
 from ...state.strong.two_phase import Coordinator
+from ...work.schedules import Job
 from ...work.schedules.inspection import job_states
-from ...work.schedules.schedule import Job
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
+
 import msgspec
 
 from ...errors import NotFound, most_similar
 from ...kernel import Runtime
 from ...state.coordination import Coordination
-from ...work.schedules import Job, Run, RunStatus
+from ...work.schedules import Job, Run, RunStatus, Schedules, StoredJob
 from ...work.schedules.cron import Cron, Every
 from ...work.schedules.inspection import JobState, job_states
-from ...work.schedules.machine import JobPolicy
+from ...work.schedules.machine import JobPolicy, Unparking
 from ...work.schedules.words import in_words
 from .registry import action, query
 
 __all__ = ["JobSummary", "TickSummary", "find_job", "jobs"]
+
+_MAX_STORED = 100
+"""How many of a workflow's stored schedules are listed. Any of them can be asked for by its name."""
 
 
 class TickSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,11 +69,16 @@ class Jobs(msgspec.Struct, frozen=True):
     jobs: list[JobSummary]
 
 
-def find_job(runtime: Runtime, name: str) -> Job:
-    """Return the job called `name`, or raise `NotFound`."""
+async def find_job(runtime: Runtime, name: str) -> Job:
+    """Return the job called `name`, or raise `NotFound`. A stored schedule is called `WORKFLOW:ID`."""
     known = runtime.app.declared(Job)
     if name in known:
         return known[name]
+    workflow, _, path = name.partition(":")
+    if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
+        if definition := await stored.definition_of(path):
+            return StoredJob(stored.workflow, path, definition)
+        raise NotFound(f"the workflow {workflow} has no schedule {path!r}")
     near = most_similar(name, known)
     hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
     if near:
@@ -81,9 +91,19 @@ def find_job(runtime: Runtime, name: str) -> Job:
 @query("jobs list")
 async def jobs(runtime: Runtime, name: str | None = None) -> Jobs:
     """Return all jobs, or the one called `name`."""
-    chosen = runtime.app.declared(Job).values() if name is None else [find_job(runtime, name)]
+    chosen = await _listed(runtime) if name is None else [await find_job(runtime, name)]
     states = await job_states(runtime.bindings[Coordination], chosen)
     return Jobs(round(runtime.ports.clock.time(), 3), list(map(_summary, states)))
+
+
+async def _listed(runtime: Runtime) -> list[Job]:
+    found = list(runtime.app.declared(Job).values())
+    for stored in runtime.app.declared(Schedules).values():
+        most = len(found) + _MAX_STORED
+        async with aclosing(stored.definitions()) as definitions:
+            while len(found) < most and (each := await anext(definitions, None)) is not None:
+                found.append(StoredJob(stored.workflow, *each))
+    return found
 
 
 def _summary(state: JobState) -> JobSummary:
@@ -134,7 +154,7 @@ async def pause_job(runtime: Runtime, name: str) -> None:
     Examples:
         coterie jobs pause shop:app close_the_day
     """
-    await find_job(runtime, name).pause()
+    await (await find_job(runtime, name)).pause()
 
 
 @action(
@@ -150,7 +170,7 @@ async def resume_job(runtime: Runtime, name: str) -> None:
     Examples:
         coterie jobs resume shop:app close_the_day
     """
-    await find_job(runtime, name).resume()
+    await (await find_job(runtime, name)).resume()
 
 
 @action(
@@ -166,4 +186,25 @@ async def run_job(runtime: Runtime, name: str) -> None:
     Examples:
         coterie jobs run shop:app close_the_day
     """
-    await find_job(runtime, name).trigger()
+    await (await find_job(runtime, name)).trigger()
+
+
+@action(
+    "jobs unpark",
+    title="Let this tick of {name} {how}?",
+    consequence="It has had some of its effects. If it resumes, it has the rest; if it restarts, it has all "
+    "of them again; if it ends, it stays half done.",
+    done="The tick {tick} of {name} is about to {how}.",
+    json=lambda given: {"job": given.name, "tick": given.tick, "how": given.how},
+)
+async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "resume") -> None:
+    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970, as `coterie jobs` says.
+
+    Options:
+        --how: Continue where it has stopped, run from the top with an empty journal, or stay half done.
+
+    Examples:
+        coterie jobs unpark shop:app close_the_day 1795140000
+        coterie jobs unpark shop:app close_the_day 1795140000 --how end
+    """
+    await (await find_job(runtime, name)).unpark(tick, how)

@@ -10,7 +10,7 @@ import { badge, faint, footer, headline, loaded, padded, panel, pick, prose, tab
 /** @typedef {import("coterie-api").Api["jobs"]["result"]["jobs"][number]} Job */
 
 /** @type {Record<string, import("./widgets.js").Icon>} */
-const ICONS = { done: "ok", running: "dot", skipped: "undo" };
+const ICONS = { done: "ok", running: "dot", waiting: "dot", skipped: "undo" };
 
 export function jobs() {
   return loaded(live("jobs", {}), ({ jobs: all }) => {

@@ -2,7 +2,19 @@
 
 from .block import ScheduleBlock
 from .cron import Cron, Every
+from .job import Job, Tick
 from .machine import JobPolicy, Run, RunStatus
-from .schedule import Job, Tick
+from .stored import Schedules, StoredJob
 
-__all__ = ["Cron", "Every", "Job", "JobPolicy", "Run", "RunStatus", "ScheduleBlock", "Tick"]
+__all__ = [
+    "Cron",
+    "Every",
+    "Job",
+    "JobPolicy",
+    "Run",
+    "RunStatus",
+    "ScheduleBlock",
+    "Schedules",
+    "StoredJob",
+    "Tick",
+]

@@ -8,7 +8,9 @@ from ...kernel import Block, Declarations, Requirement, Runtime
 from ...kernel.clock import ClusterClock
 from ...ports.background import Background
 from ...state.coordination.coordination import NEEDS, Coordination
-from .schedule import Job, JobRunner
+from .job import Job
+from .runner import JobRunner
+from .stored import Schedules, StoredRunners
 
 __all__ = ["ScheduleBlock"]
 
@@ -20,23 +22,29 @@ class ScheduleBlock(Block):
 
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
-        self._runners = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+        self._background = Background(runtime.ports.entropy.random, longest_pause_s=10.0)
+        self._runners: list[JobRunner] = []
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
-        if app.declared(Job):
+        if any(app.declared(kind) for kind in (Job, Schedules)):
             yield NEEDS
 
     async def run(self) -> None:
         here, clock = self.runtime.bindings[Coordination], self.runtime.bindings[ClusterClock]
         for job in self.runtime.app.declared(Job).values():
-            self._runners.run(f"the schedule of {job.name!r}", JobRunner(job, here, clock).run)
+            self._runners.append(runner := JobRunner(job, here, clock))
+            self._background.run(f"the schedule of {job.name!r}", runner.run)
+        for stored in self.runtime.app.declared(Schedules).values():
+            self._background.run(repr(stored), StoredRunners(stored.workflow, here, clock).run)
 
     async def retire(self) -> None:
-        await self._runners.stop()
+        for runner in self._runners:
+            runner.retire()
+        await self._background.stop()
 
     async def leave(self) -> None:
-        await self._runners.stop()
+        await self.retire()
 
     async def close(self) -> None:
-        await self._runners.stop()
+        await self._background.stop()

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from typing import TypeVarTuple
 
+from ...errors import InvalidConfiguration
 from ...kernel.declarations import Declarations, checked_function
+from ..workflows import Workflow
 from .cron import Cron, Every, Schedule
-from .machine import JobPolicy
-from .schedule import Job
+from .job import Job
+from .machine import JobPolicy, default_policy
+from .stored import Schedules
 
 __all__ = ["ScheduleDeclarations"]
+
+Ts = TypeVarTuple("Ts")
 
 
 class ScheduleDeclarations(Declarations):
@@ -29,7 +35,7 @@ class ScheduleDeclarations(Declarations):
         `policy` says what happens to a tick when no node is up, when the last run has not ended, or when its
         node dies; by default `JobPolicy()`.
         """
-        return self._scheduled(Every(seconds), name, policy or JobPolicy(grace_s=min(60.0, seconds)))
+        return self._scheduled(Every(seconds), name, policy)
 
     def cron(
         self, expression: str, *, tz: str = "UTC", name: str | None = None, policy: JobPolicy | None = None
@@ -38,14 +44,29 @@ class ScheduleDeclarations(Declarations):
 
         Otherwise as `every`. `Cron` has the syntax, and what happens when clocks change.
         """
-        return self._scheduled(Cron(expression, tz), name, policy or JobPolicy())
+        return self._scheduled(Cron(expression, tz), name, policy)
+
+    def schedules(self, workflow: Callable[[*Ts], Awaitable[object]]) -> Schedules[*Ts]:
+        """Declare that code may add schedules for a workflow at run time, each with its own arguments.
+
+            reports = app.schedules(send_report)
+            await reports.add("ada", "ada@example.org", cron="0 8 * * mon", tz="Europe/London")
+
+        All versions of a workflow share their schedules. Declare them for the one that new runs should have.
+        """
+        if not isinstance(workflow, Workflow):
+            raise InvalidConfiguration(
+                f"schedules start a workflow, not {workflow!r}", hint="declare it with @app.workflow"
+            )
+        return self.declare("set of schedules", Schedules[*Ts](workflow))
 
     def _scheduled(
-        self, schedule: Schedule, name: str | None, policy: JobPolicy
+        self, schedule: Schedule, name: str | None, policy: JobPolicy | None
     ) -> Callable[[Callable[..., Awaitable[object]]], Job]:
         def declare(function: Callable[..., Awaitable[object]]) -> Job:
             checked_function("what runs on a schedule", function)
-            job = Job(name or str(getattr(function, "__name__", "")), function, schedule, policy)
+            called = name or str(getattr(function, "__name__", ""))
+            job = Job(called, function, schedule, policy or default_policy(schedule))
             return self.declare("scheduled function", job)
 
         return declare

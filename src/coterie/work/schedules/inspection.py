@@ -8,8 +8,8 @@ import msgspec
 
 from ...kernel import read_all
 from ...state.coordination.coordination import Coordination
+from .job import Job
 from .machine import Run, RunStatus, ScheduleRecord, read_record
-from .schedule import Job
 
 __all__ = ["JobState", "job_states"]
 
@@ -39,6 +39,11 @@ class JobState(msgspec.Struct, frozen=True):
     def running(self) -> list[Run]:
         """The runs under way."""
         return [run for run in self.history if run.status is RunStatus.RUNNING]
+
+    @property
+    def parked(self) -> list[Run]:
+        """The ticks that wait for a person, the oldest first."""
+        return [] if self.record is None else self.record.parked
 
     @property
     def counts(self) -> dict[str, int]:

@@ -5,11 +5,16 @@ node that finds a tick due replaces the record on the condition that it is uncha
 decides each tick. While a run is under way, a key beside the record lives under the lease of its node. If the
 record says `running` and there is no such key, the node has died.
 
-    (not due) --due--> running --returned--> done
-       |                  |----raised------> failed
-       |                  '-its node died--> running, a further attempt; or crashed
-       |--too late-----------------------------------> missed
-       '--another run is still under way-------------> skipped
+    (not due) --due--> running --returned-----------------> done
+       |                  |----gave up--------------------> failed
+       |                  |----gave up after an effect----> parked; a person makes it waiting, or failed
+       |                  |----its node stops-------------> waiting, and then running on another node
+       |                  '----its node died--------------> running, a further attempt; or crashed
+       |--too late----------------------------------------> missed
+       '--another run is still under way------------------> skipped
+
+The commit that ends a run also deletes its journal. Where it cannot, it marks the run as stale, and any node
+deletes the journal before it decides anything else.
 """
 
 from __future__ import annotations
@@ -21,34 +26,42 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
+from ...errors import NotFound
 from ...ports.codec import record_decoder
 from ...ports.ranges import DAY_S, Range, check_fields
 from ...ports.store import ABSENT, Batch
-from .cron import Schedule, due
+from .cron import Every, Schedule, due
 
 __all__ = [
+    "MAX_PARKED",
     "Decided",
     "JobPolicy",
     "Run",
     "RunStatus",
     "ScheduleRecord",
     "ScheduleView",
+    "Unparking",
     "Wait",
     "decide",
-    "finished",
+    "default_policy",
     "read_record",
+    "replaced",
+    "unparked",
 ]
 
 Missed: TypeAlias = Literal["skip", "latest", "all"]
 Overlap: TypeAlias = Literal["skip", "queue", "allow"]
 Crashed: TypeAlias = Literal["again", "leave"]
+Unparking: TypeAlias = Literal["resume", "restart", "end"]
 
+MAX_PARKED = 50
+"""With so many parked ticks, a schedule begins no further one."""
 _MAX_DUE = 1000
 _KEEP = 50
+_KEEP_STORED = 5
+"""How many ticks a stored schedule remembers. Each node has the records of all of them in memory."""
 _SKEW_S = 5.0
 """By how much the clocks of two nodes may differ before one of them counts as wrong."""
-_MAX_ATTEMPTS = 10
-"""A function that kills its node must not kill one node after the other."""
 
 
 class RunStatus(enum.StrEnum):
@@ -57,7 +70,11 @@ class RunStatus(enum.StrEnum):
     RUNNING = "running"
     DONE = "done"
     FAILED = "failed"
-    """The function raised."""
+    """The function has given up without an effect, or somebody has ended it."""
+    PARKED = "parked"
+    """It has given up after an effect. It keeps its journal until somebody resumes, restarts or ends it."""
+    WAITING = "waiting"
+    """It was resumed, or its node has stopped. It continues as soon as a node can take it."""
     CRASHED = "crashed"
     """Its node died or lost its lease, and the policy does not run it again."""
     MISSED = "missed"
@@ -75,12 +92,16 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     started: float = 0.0
     ended: float = 0.0
     attempt: int = 1
-    """Greater than 1 if nodes have died while they ran it."""
+    """How often a node has taken it."""
+    deaths: int = 0
+    """How many of them in a row have died."""
     tries: int = 1
     """How often the last node has run it."""
     count: int = 1
     """How many ticks this stands for; more than one only if they were missed."""
     error: str = ""
+    is_stale: bool = False
+    """Whether it has a journal that is yet to be deleted."""
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +119,13 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no further tick begins."""
     requested: float | msgspec.UnsetType = msgspec.UNSET
     """When somebody asked for an extra run that has not begun yet. That time is its tick."""
+    definition: bytes = b""
+    """What to run and when, if the schedule was added at run time."""
+
+    @property
+    def parked(self) -> list[Run]:
+        """The ticks that wait for a person, the oldest first."""
+        return [run for run in self.runs if run.status is RunStatus.PARKED]
 
 
 read_record: Callable[[bytes], ScheduleRecord] = record_decoder(ScheduleRecord, "a schedule")
@@ -140,7 +168,7 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
     overlap: Overlap = "skip"
     """A tick that is due while another run is under way: `skip` it, `queue` it, or `allow` both at once."""
     crashed: Crashed = "again"
-    """A run whose node died: run it `again` on another node, or `leave` it."""
+    """A run whose node died: run it `again` on another node, or `leave` it half done, and park nothing."""
     grace_s: Annotated[float, Range(0, 366 * DAY_S)] = 60.0
     """A tick that is late by more than this is missed."""
     tries: Annotated[int, Range(1, 1000)] = 10
@@ -153,6 +181,11 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         check_fields(self)
+
+
+def default_policy(schedule: Schedule) -> JobPolicy:
+    """Return the policy of a schedule that has none of its own."""
+    return JobPolicy(grace_s=min(60.0, schedule.seconds)) if isinstance(schedule, Every) else JobPolicy()
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -168,6 +201,8 @@ class Decided(msgspec.Struct, frozen=True):
     run: Run | None
     dead: Run | None = None
     """A run that has crashed for good: demand that its key is really gone."""
+    stale: Run | None = None
+    """A run whose journal is to be deleted first."""
 
 
 def decide(
@@ -187,14 +222,13 @@ def decide(
     """
     if record is None:
         return Decided(ScheduleRecord(tick=now), None)  # A new schedule: earlier ticks do not count.
-    for run in record.runs:
-        if run.status is RunStatus.RUNNING and run.tick not in alive:
-            return _after_a_crash(policy, record, run, now, node)
+    if (unfinished := _continue_run(policy, record, alive, now, node)) is not None:
+        return unfinished
+    if len(record.parked) >= MAX_PARKED:
+        return Wait(math.inf)
     if record.requested is not msgspec.UNSET:
         run = Run(tick=record.requested, status=RunStatus.RUNNING, node=node, started=now)
-        return Decided(
-            msgspec.structs.replace(_record(record.tick, [*record.runs, run]), paused=record.paused), run
-        )
+        return Decided(_advanced(record, record.tick, [*record.runs, run]), run)
     if record.paused:
         return Wait(math.inf)
     clocks = _compare_clocks(schedule, record, now=now, node=node, known_s=known_s, followed=followed)
@@ -249,45 +283,69 @@ def _decide_due(
             Run(tick=missed[-1] if missed else ticks[0], status=RunStatus.MISSED, count=max(1, len(missed)))
         )
     if not wanted:
-        return Decided(_record(ticks[-1], runs), None)
+        return Decided(_advanced(record, ticks[-1], runs), None)
     tick = wanted[0]
     if alive and policy.overlap != "allow":
         # Missed ticks wait for their turn: they were due before the run under way began.
         if policy.overlap == "queue" or (policy.missed == "all" and tick in late):
             if not missed:
                 return None
-            return Decided(_record(missed[-1], runs), None)
+            return Decided(_advanced(record, missed[-1], runs), None)
         runs.append(Run(tick=tick, status=RunStatus.SKIPPED, node=node, started=now))
-        return Decided(_record(tick, runs), None)
+        return Decided(_advanced(record, tick, runs), None)
     run = Run(tick=tick, status=RunStatus.RUNNING, node=node, started=now)
-    return Decided(_record(tick, [*runs, run]), run)
+    return Decided(_advanced(record, tick, [*runs, run]), run)
 
 
-def _after_a_crash(policy: JobPolicy, record: ScheduleRecord, dead: Run, now: float, node: str) -> Decided:
-    if policy.crashed == "leave" or dead.attempt >= _MAX_ATTEMPTS:
-        over = msgspec.structs.replace(dead, status=RunStatus.CRASHED, ended=now)
-        return Decided(_replaced(record, dead, over), None, dead)
-    again = Run(tick=dead.tick, status=RunStatus.RUNNING, node=node, started=now, attempt=dead.attempt + 1)
-    return Decided(_replaced(record, dead, again), again)
+def _continue_run(
+    policy: JobPolicy, record: ScheduleRecord, alive: Set[float], now: float, node: str
+) -> Decided | None:
+    """Return what to do for a run that is stale, has lost its node, or waits. None if there is none."""
+    for run in record.runs:
+        if run.is_stale:
+            return Decided(
+                replaced(record, run, msgspec.structs.replace(run, is_stale=False)), None, stale=run
+            )
+        has_died = run.status is RunStatus.RUNNING and run.tick not in alive
+        if has_died and policy.crashed == "leave":
+            over = msgspec.structs.replace(run, status=RunStatus.CRASHED, ended=now, is_stale=True)
+            return Decided(replaced(record, run, over), None, dead=run)
+        if has_died or (run.status is RunStatus.WAITING and _has_room(policy, record)):
+            # The `Supervisor` limits the deaths: only it can tell the guilty run from its neighbours.
+            again = Run(
+                tick=run.tick,
+                status=RunStatus.RUNNING,
+                node=node,
+                started=now,
+                attempt=run.attempt + 1,
+                deaths=run.deaths + 1 if has_died else 0,
+            )
+            return Decided(replaced(record, run, again), again)
+    return None
 
 
-def finished(
-    record: ScheduleRecord, run: Run, now: float, error: str | None, tries: int = 1
-) -> ScheduleRecord | None:
-    """Return the record with `run` done or failed; None if another node has taken the run over."""
-    if run not in record.runs:
-        return None
-    status = RunStatus.DONE if error is None else RunStatus.FAILED
-    ended = msgspec.structs.replace(run, status=status, ended=now, error=(error or "")[:500], tries=tries)
-    return _replaced(record, run, ended)
+def _has_room(policy: JobPolicy, record: ScheduleRecord) -> bool:
+    return policy.overlap == "allow" or not any(run.status is RunStatus.RUNNING for run in record.runs)
 
 
-def _replaced(record: ScheduleRecord, old: Run, new: Run) -> ScheduleRecord:
-    return msgspec.structs.replace(
-        record, runs=tuple(new if run is old or run == old else run for run in record.runs)
-    )
+def unparked(record: ScheduleRecord, tick: float, how: Unparking) -> ScheduleRecord:
+    """Return the record after a person has settled a parked tick. Raises `NotFound` if it is not parked."""
+    run = next((run for run in record.parked if round(run.tick, 6) == round(tick, 6)), None)
+    if run is None:
+        parked = ", ".join(str(run.tick) for run in record.parked)
+        raise NotFound(f"the tick {tick} is not parked", hint=f"parked are: {parked or 'none'}")
+    status = RunStatus.FAILED if how == "end" else RunStatus.WAITING
+    return replaced(record, run, msgspec.structs.replace(run, status=status, is_stale=how != "resume"))
 
 
-def _record(tick: float, runs: list[Run]) -> ScheduleRecord:
-    running = [run for run in runs[:-_KEEP] if run.status is RunStatus.RUNNING]
-    return ScheduleRecord(tick=tick, runs=(*running, *runs[-_KEEP:]))
+def replaced(record: ScheduleRecord, old: Run, new: Run) -> ScheduleRecord:
+    """Return the record with `new` in the place of `old`."""
+    return msgspec.structs.replace(record, runs=tuple(new if run == old else run for run in record.runs))
+
+
+def _advanced(record: ScheduleRecord, tick: float, runs: list[Run]) -> ScheduleRecord:
+    """Return the record once all up to `tick` is decided. It forgets old runs, unless they are not over."""
+    keep = _KEEP_STORED if record.definition else _KEEP
+    open_ = (RunStatus.RUNNING, RunStatus.PARKED, RunStatus.WAITING)
+    kept = [run for run in runs[:-keep] if run.status in open_]
+    return msgspec.structs.replace(record, tick=tick, runs=(*kept, *runs[-keep:]), requested=msgspec.UNSET)

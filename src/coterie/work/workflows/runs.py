@@ -342,14 +342,14 @@ class Runs:
         """Raise `NotFound`, as for a run that does not exist, unless the caller may reach it."""
         if _caller() is not None:
             head = await (self.read(path) if draft is None else self._drafted(draft, path))
-            if head is None or not self.may_access(workflow, id_, head):
+            if head is None or not self.may_access(workflow, id_, head.principal):
                 raise _no_run(path)
 
-    def may_access(self, workflow: str, id_: str, head: Head) -> bool:
+    def may_access(self, workflow: str, id_: str, owner: Principal | None) -> bool:
         """Return whether the caller owns a run, or may manage it. `id_` is without the prefix of a tenant."""
-        if (who := _caller()) is None or _same(head.principal, who):
+        if (who := _caller()) is None or _same(owner, who):
             return True
-        tenant = "" if head.principal is None else head.principal.tenant
+        tenant = "" if owner is None else owner.tenant
         if who.kind == "node" and tenant in {"", who.tenant}:  # The app itself, at work for a tenant.
             return True
         if ("manage", workflow) in self.runtime.app.rules and tenant == who.tenant:

@@ -433,7 +433,8 @@ class Workflow(WorkflowDefinition[P, R]):
         runs, prefix = self.runs(), self.id_prefix()
 
         def may(head: Head) -> bool:
-            return head.id.startswith(prefix) and runs.may_access(self.name, head.id[len(prefix) :], head)
+            id_ = head.id[len(prefix) :]
+            return head.id.startswith(prefix) and runs.may_access(self.name, id_, head.principal)
 
         chosen = tuple(map(Status, statuses or Status))
         wanted = Filter(statuses=chosen, workflow=self.base, attributes=attributes)

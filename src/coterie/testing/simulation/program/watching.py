@@ -231,5 +231,10 @@ class Schedules(MemoryWatch):
                 continue
             for run in read_record(change.value).runs:
                 # One entry for missed ticks stands for many.
-                if run.status not in {RunStatus.RUNNING, RunStatus.MISSED}:
+                if run.status not in {
+                    RunStatus.RUNNING,
+                    RunStatus.WAITING,
+                    RunStatus.PARKED,
+                    RunStatus.MISSED,
+                }:
                     self._notebook.is_over(unquoted(name), run.tick, change.version)

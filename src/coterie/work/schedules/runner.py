@@ -1,0 +1,304 @@
+"""`JobRunner`: reads and writes the record of a schedule, and runs its function. `decide` says when."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
+
+import msgspec
+
+from ...errors import Conflict, CoterieError, LeaseLost
+from ...kernel import follow, read_all
+from ...kernel.clock import ClusterClock
+from ...kernel.commits import erase, fitting
+from ...kernel.executions import OUTAGES, Again, Done, Execution, Failed, Journal, RetryPolicy, Supervisor
+from ...kernel.names import quoted
+from ...kernel.sessions.session import Sessions
+from ...kernel.telemetry.logs import redact, unexpected
+from ...kernel.telemetry.tracing import Span, entered
+from ...ports.background import Background, cancel_and_wait, wait_at_most
+from ...ports.context import CURRENT, Call, current
+from ...ports.store import ABSENT, Batch, Check, Commit, Put
+from ...state.coordination.coordination import Coordination
+from .job import Job, Tick
+from .machine import (
+    Decided,
+    Run,
+    RunStatus,
+    ScheduleView,
+    Wait,
+    decide,
+    read_record,
+    replaced,
+)
+
+__all__ = ["JobRunner"]
+
+_log = logging.getLogger("coterie.coordination")
+_encode = msgspec.msgpack.Encoder().encode
+
+_MAX_SLEEP_S = 60.0
+"""The wall clock may be set at any time, so a node looks at it at least this often."""
+_STAGGER_S = 0.2
+"""Nodes that did not run the last tick wait for up to this time, so that not all of them write at once."""
+_HAND_OVER_S = 1.0
+"""For how long a node that stops tries to pass a run on. After that, it counts as a death."""
+_MAX_ERROR = 500
+
+
+class JobRunner:
+    """Competes with the other nodes for each tick of one job, and runs the job for those that it wins.
+
+    It decides a tick only within `turn`, which many runners may share.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        here: Coordination,
+        clock: ClusterClock,
+        *,
+        longest_sleep_s: float = _MAX_SLEEP_S,
+        turn: AbstractAsyncContextManager[None] | None = None,
+    ) -> None:
+        self._job = job
+        self._here = here
+        self._clock = clock
+        self._prefix = job.prefix(here)
+        self._longest_sleep_s = longest_sleep_s
+        self._turn = turn or nullcontext()
+        self._view = ScheduleView()
+        self._known_at = 0.0
+        self._known_since_s = 0.0
+        self._followed = False
+        self._hands_over = False
+        self._changed = asyncio.Event()
+        self._runs: list[asyncio.Task[None]] = []
+
+    async def run(self) -> None:
+        """Watch the job's keys, and `compete`."""
+        background = Background(self._here.entropy.random)
+        watch = partial(follow, self._here.store, self._prefix, self.apply)
+        background.run(f"the view of the schedule {self._job.name!r}", watch)
+        try:
+            await self.compete()
+        finally:
+            await background.stop()
+
+    async def compete(self) -> None:
+        """Decide tick after tick, forever. When it is cancelled, it cancels the runs under way."""
+        try:
+            await self._changed.wait()
+            while True:
+                self._changed.clear()
+                try:
+                    await self._step()
+                except (Conflict, LeaseLost):  # Another node was first; the watch brings its record.
+                    await wait_at_most(self._changed, 1.0)
+                except CoterieError as error:
+                    _log.warning("the schedule of %r waits for the store: %s", self._job.name, error)
+                    await wait_at_most(self._changed, 1.0)
+        finally:
+            self._changed.set()
+            await cancel_and_wait(tuple(self._runs))
+
+    def apply(self, batch: Batch) -> None:
+        """Take over what a watch has seen of the job's keys."""
+        self._view.apply(batch, self._prefix)
+        self._note_decision(followed=not batch.snapshot)
+        self._changed.set()
+
+    def retire(self) -> None:
+        """Let the runs that are cancelled from now on pass to other nodes, without counting as a death."""
+        self._hands_over = self._job.policy.crashed == "again"
+
+    def _note_decision(self, *, followed: bool) -> None:
+        """Remember since when this node knows the last decision, by a clock that nobody sets."""
+        record = self._view.record
+        if record is not None and record.at != self._known_at:
+            self._known_at, self._followed = record.at, followed
+            self._known_since_s = self._here.clock.boottime()
+
+    async def _step(self) -> None:
+        """Wait for the next tick, or decide one that is due."""
+        now = await self._clock.after(0)  # The later median: a clock that is behind must not repeat ticks.
+        action = self._decide(now)
+        if isinstance(action, Wait):
+            wait_s = min(max(action.until - now, 0.001), self._longest_sleep_s)
+            await wait_at_most(self._changed, wait_s)
+            return
+        if not self._ran_last():
+            await wait_at_most(self._changed, _STAGGER_S * self._here.entropy.random())
+        async with self._turn:
+            now = await self._clock.after(0)
+            if not self._changed.is_set() and isinstance(action := self._decide(now), Decided):
+                await self._carry_out(action, now)
+
+    async def _carry_out(self, action: Decided, now: float) -> None:
+        store, view = self._here.store, self._view
+        record = msgspec.structs.replace(action.record, at=now, node=self._here.node)
+        unchanged = Check(self._prefix + "record", view.version)
+        put = Put(self._prefix + "record", _encode(record))
+        if action.stale is not None:
+            journal = await read_all(store, self._journal_of(action.stale))
+            await erase(store, (entry.key for entry in journal), (unchanged,))
+        if action.run is None:
+            dead = () if action.dead is None else (Check(self._key(action.dead), ABSENT),)
+            version = await store.commit(Commit((put,), (), (unchanged, *dead)))
+        else:
+            version = await self._begin(action.run, put, unchanged)
+        if version > view.version:  # The watch may have been quicker, and have brought a later one.
+            view.record, view.version = record, version
+            self._note_decision(followed=True)
+
+    async def _begin(self, run: Run, record: Put, unchanged: Check) -> int:
+        """Write the record together with a key for `run`, and start the function; return the version."""
+        node_lease = await self._here.queues.node_leases.current()
+        job, key = self._job, self._key(run)
+        commit = Commit((record, Put(key, b"", node_lease.id)), (), (unchanged, Check(key, ABSENT)))
+        version = await node_lease.commit(key, commit)
+        self._view.alive[run.tick] = version
+        # Runs that may overlap do not end each other's right to write. A workflow never sees its tick.
+        fence = None if job.policy.overlap == "allow" or job.starts_runs else f"{self._prefix}run"
+        tick = Tick(job.name, node_lease, key, version, fence=fence, run=run)
+        running = asyncio.create_task(self._run(run, tick), name=f"coterie-schedule-{job.name}")
+        self._runs.append(running)
+        running.add_done_callback(self._runs.remove)
+        tick.when_lost(lambda: _cancel(running))
+        node_lease.attach(key, tick.lose, version)  # Calls `lose` at once if the lease was lost meanwhile.
+        return version
+
+    def _decide(self, now: float) -> Wait | Decided:
+        view, job = self._view, self._job
+        return decide(
+            job.schedule,
+            job.policy,
+            view.record,
+            view.alive.keys(),
+            now=now,
+            node=self._here.node,
+            known_s=self._here.clock.boottime() - self._known_since_s,
+            followed=self._followed,
+        )
+
+    def _key(self, run: Run) -> str:
+        """Return the key that lives for as long as the run does."""
+        return f"{self._prefix}alive/{run.tick:.6f}"
+
+    def _journal_of(self, run: Run) -> str:
+        return f"{self._here.app}/journal/schedule/{quoted(self._job.name)}/{run.tick:.6f}/"
+
+    def _ran_last(self) -> bool:
+        record = self._view.record
+        return record is not None and bool(record.runs) and record.runs[-1].node == self._here.node
+
+    def _span(self, attempt: int) -> Span | None:
+        """Start a trace for one attempt, if it is sampled."""
+        tracer, name = self._here.operations.tracer, f"job {self._job.label}"
+        return (
+            tracer.start(name, "internal", {"coterie.attempt": attempt})
+            if tracer and tracer.samples(name)
+            else None
+        )
+
+    async def _run(self, run: Run, tick: Tick) -> None:
+        """Run the function until it succeeds or gives up, and write down how it ended."""
+        here = self._here
+        if (sessions := CURRENT.get().bindings.get(Sessions)) is not None:
+            CURRENT.set(msgspec.structs.replace(CURRENT.get(), session=sessions.start()))
+        journal = Journal(here.store, self._journal_of(run), owner=tick, payloads=here.results)
+        try:
+            ended, keys = await self._attempts(run, tick, journal)
+            CURRENT.set(Call(here.node, CURRENT.get().bindings))
+            tick.end()
+            await self._finish(run, tick, ended, keys)
+        except asyncio.CancelledError:
+            # The lease was lost, or the node leaves. Other nodes find a run that waits, or has no key.
+            if not tick.reason and not (
+                self._hands_over and not tick.over and await self._hand_over(run, tick)
+            ):
+                tick.node_lease.delete(tick.key)
+            tick.end()
+            raise
+
+    async def _attempts(self, run: Run, tick: Tick, journal: Journal) -> tuple[Run, tuple[str, ...]]:
+        """Return how the run has ended, and the keys to delete in the commit that says so."""
+        job, supervisor = self._job, current().bindings[Supervisor]
+        policy, tries = RetryPolicy(attempts=job.policy.tries), 0
+        after: Again | None = None
+        deaths = 0 if job.starts_runs else run.deaths  # Waiting for a run kills no node.
+        while True:
+            tries += 1
+            execution = Execution(journal, journal.prefix, repeatable=job.is_repeatable)
+            work = partial(self._call, execution, tick, tries)
+            verdict = await supervisor.attempt(
+                execution, work, policy, after=after, deaths=deaths, is_final=job.is_final
+            )
+            if not isinstance(verdict, Again):
+                return self._ending(msgspec.structs.replace(run, tries=tries), verdict, execution)
+            if (error := verdict.error) is not None:
+                text = "%r failed; retrying in %.2g s: %s"
+                _log.warning(text, job.name, verdict.pause_s, _text(error), exc_info=unexpected(error))
+            CURRENT.get().span, after = None, verdict
+            await asyncio.sleep(verdict.pause_s)
+
+    async def _call(self, execution: Execution, tick: Tick, tries: int) -> None:
+        span = self._span(tries)  # It stays the current one, so that a failure is logged with its id.
+        CURRENT.set(msgspec.structs.replace(CURRENT.get(), execution=execution, span=span))
+        with (
+            entered(span),
+            self._here.operations.begin("run", self._job.name, (self._job, tick)) as operation,
+        ):
+            operation.result = await self._job.run(tick)
+
+    def _ending(
+        self, run: Run, verdict: Done[None] | Failed, execution: Execution
+    ) -> tuple[Run, tuple[str, ...]]:
+        run = msgspec.structs.replace(run, status=RunStatus.DONE, ended=self._clock.time())
+        if isinstance(verdict, Failed):
+            is_parked = execution.has_effects and self._job.policy.crashed == "again"
+            text = "%r failed, and its tick is parked: %s" if is_parked else "%r failed: %s"
+            _log.error(text, self._job.name, _text(verdict.error), exc_info=unexpected(verdict.error))
+            status = RunStatus.PARKED if is_parked else RunStatus.FAILED
+            run = msgspec.structs.replace(run, status=status, error=_text(verdict.error)[:_MAX_ERROR])
+            if is_parked:
+                return run, ()
+        keys = execution.pages.journal.keys
+        if execution.in_doubt or len(keys) > fitting(self._here.store, reserve=3):
+            return msgspec.structs.replace(run, is_stale=True), ()
+        return run, tuple(sorted(keys))
+
+    async def _hand_over(self, run: Run, tick: Tick) -> bool:
+        """Let a run wait for another node. Return whether the Store has answered in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HAND_OVER_S):
+                await self._finish(run, tick, msgspec.structs.replace(run, status=RunStatus.WAITING), ())
+                return True
+        return False
+
+    async def _finish(self, run: Run, tick: Tick, ended: Run, journal: tuple[str, ...]) -> None:
+        """Put `ended` in the place of `run` and delete its keys, unless another node has taken it over."""
+        here, key = self._here, self._prefix + "record"
+        while not tick.node_lease.ended:
+            with suppress(Conflict, *OUTAGES):
+                entry = await here.store.get(key)
+                if entry is None:  # The schedule was removed.
+                    tick.node_lease.delete(tick.key)
+                elif run in (record := read_record(entry.value)).runs:
+                    put = Put(key, _encode(replaced(record, run, ended)))
+                    await here.store.commit(
+                        Commit((put,), (tick.key, *journal), (Check(key, entry.version),))
+                    )
+                break
+            await asyncio.sleep(0.05 + 0.2 * here.entropy.random())
+        tick.node_lease.detach(tick.key)
+
+
+def _text(error: BaseException) -> str:
+    return redact(f"{type(error).__name__}: {error}")
+
+
+def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()

@@ -1,0 +1,312 @@
+"""`app.schedules`: schedules that code adds and removes at run time. Each starts runs of a workflow.
+
+Such a schedule is a `Job` whose definition is a part of its record. So the commit that removes it also ends
+its ticks, and a node follows all schedules of a workflow with one watch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVarTuple
+
+import msgspec
+
+from ...errors import (
+    AlreadyExists,
+    Conflict,
+    CoterieError,
+    InvalidArgument,
+    InvalidConfiguration,
+    NotFound,
+    TooLarge,
+)
+from ...kernel import Attempts, follow
+from ...kernel.clock import ClusterClock
+from ...kernel.executions import Step, begin_step, recorded, sealed, unsealed
+from ...kernel.names import quoted, unquoted
+from ...kernel.reading import pages
+from ...kernel.rules import acting_as
+from ...kernel.table import Table
+from ...ports.background import Background
+from ...ports.codec import ENCODER, record_decoder
+from ...ports.context import Principal, current
+from ...ports.store import ABSENT, Batch, Change
+from ...state.coordination.coordination import Coordination, bound
+from ..workflows import Handle, Workflow
+from ..workflows.options import Options
+from .cron import Cron, Every
+from .job import Job, Tick, send_with
+from .machine import JobPolicy, ScheduleRecord, default_policy, read_record
+from .runner import JobRunner
+
+__all__ = ["Schedules", "StoredJob", "StoredRunners"]
+
+_log = logging.getLogger("coterie.coordination")
+
+Ts = TypeVarTuple("Ts")
+
+_MAX_ID = 100
+_MAX_ARGUMENT_BYTES = 4096
+"""Each tick writes them again, and each node keeps them in memory."""
+_AT_ONCE = 16
+"""How many ticks of these schedules a node decides at the same time."""
+_MAX_SLEEP_S = 600.0
+"""How often a node looks at the clock for each of them. There may be tens of thousands."""
+
+
+class _Definition(msgspec.Struct, frozen=True):
+    when: float | tuple[str, str]
+    """An interval in seconds, or a cron expression and its time zone."""
+    policy: JobPolicy
+    arguments: bytes
+    """Encrypted, if those of the workflow's runs are."""
+    owner: Principal | None
+
+
+_read_definition = record_decoder(_Definition, "a stored schedule")
+
+
+class StoredJob(Job):
+    """A schedule that code has added. It is a `Job` called `WORKFLOW:ID`, with the same methods."""
+
+    def __init__(self, workflow: Workflow[..., Any], path: str, definition: bytes) -> None:
+        stored = _read_definition(definition)
+        schedule = Cron(*stored.when) if isinstance(stored.when, tuple) else Every(stored.when)
+        super().__init__(f"{workflow.base}:{path}", workflow, schedule, stored.policy, start=self._start_at)
+        self.id: str = path.partition("/")[2] if workflow.per_tenant else path
+        self.owner: Principal | None = stored.owner
+        """Who has added it, and whom its runs act for. None for the app itself."""
+        self._workflow = workflow
+        self._path = path
+        self._arguments = stored.arguments
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
+        encoded = unsealed(self._arguments, self._workflow.encrypt)
+        self._workflow.check(encoded)
+        return msgspec.structs.asdict(self._workflow.arguments.decode(encoded))
+
+    @property
+    def label(self) -> str:
+        return self._workflow.base
+
+    async def run(self, tick: Tick) -> object:
+        with acting_as(self.owner):
+            return await super().run(tick)
+
+    def prefix(self, here: Coordination) -> str:
+        return f"{_prefix_of(self._workflow, here)}{quoted(self._path)}/"
+
+    def first_record(self, now: float) -> ScheduleRecord:
+        raise NotFound(f"the schedule {self.name!r} was removed")
+
+    async def _start_at(self, tick: float) -> Handle[Any]:
+        time = datetime.fromtimestamp(tick, UTC).isoformat().replace("+00:00", "Z")
+        with acting_as(self.owner):
+            return await self._workflow.options(id=f"{self.id}@{time}").start(**self.arguments)
+
+
+class Schedules(Generic[*Ts]):
+    """The stored schedules of one workflow, declared with `app.schedules(workflow)`.
+
+    The workflow's rules apply: `allow` says who may add one, and `manage` who else may see or remove it.
+    With `per_tenant`, each tenant has its own ids.
+    """
+
+    def __init__(self, workflow: Workflow[..., Any]) -> None:
+        self.name: str = workflow.base
+        self.workflow: Workflow[..., Any] = workflow
+
+    def __repr__(self) -> str:
+        return f"Schedules({self.name!r})"
+
+    async def add(
+        self,
+        id: str,  # noqa: A002
+        *args: *Ts,
+        cron: str | None = None,
+        tz: str = "UTC",
+        every_s: float | None = None,
+        policy: JobPolicy | None = None,
+    ) -> StoredJob:
+        """Start the workflow with `args` at the times of `cron` in the time zone `tz`, or `every_s` seconds.
+
+        `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
+        schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
+        `TooLarge` for arguments of more than 4 KiB.
+        """
+        workflow, path, schedule = self.workflow, self._path(id), _schedule(cron, tz, every_s)
+        start = workflow.to_start(args, {}, Options(id=id), None, id)
+        if len(start.arguments) > _MAX_ARGUMENT_BYTES:
+            raise TooLarge(
+                f"the arguments of a schedule may have at most {_MAX_ARGUMENT_BYTES:,} bytes",
+                hint="put them into a map, and pass their key",
+            )
+        when = schedule.seconds if isinstance(schedule, Every) else (schedule.expression, schedule.zone)
+        policy, arguments = policy or default_policy(schedule), sealed(start.arguments, workflow.encrypt)
+        definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
+        job = StoredJob(workflow, path, definition)
+        async with begin_step(f"add {job.name}", when, policy, start.digest, keys=workflow.encrypt) as step:
+            if step.record is None:
+                now = await current().bindings[ClusterClock].after(0)
+                await self._insert(job, path, ScheduleRecord(tick=now, definition=definition), step)
+        return job
+
+    async def get(self, id: str) -> StoredJob:  # noqa: A002
+        """Return a schedule, to pause it or to see its history. Raises `NotFound` if there is none."""
+        path = self._path(id)
+        definition = await recorded(f"get {self.name}:{path}", partial(self.definition_of, path), bytes)
+        if not definition or not self._may_access(job := StoredJob(self.workflow, path, definition)):
+            raise NotFound(f"the workflow {self.name} has no schedule {id!r}")
+        return job
+
+    async def list(self) -> Sequence[StoredJob]:
+        """Return all schedules that the caller may see."""
+        prefix = self.workflow.id_prefix()
+
+        async def read() -> dict[str, bytes]:
+            return {path: definition async for path, definition in self.definitions(prefix)}
+
+        found = await recorded(f"list {self.name}:{prefix}", read, dict[str, bytes])
+        return [*filter(self._may_access, (StoredJob(self.workflow, *each) for each in found.items()))]
+
+    async def remove(self, id: str) -> None:  # noqa: A002
+        """Remove a schedule, if there is one. The runs that it has started continue."""
+        path, table = self._path(id), self._table()
+        async with begin_step(f"remove {self.name}:{path}") as step:
+            if step.record is not None:
+                return
+            async for _ in Attempts(bound().entropy):
+                row = await table.get(_record_key(path))
+                if row is None or not self._may_access(StoredJob(self.workflow, path, row.value.definition)):
+                    await step.saw(b"")
+                    return
+                with suppress(Conflict):
+                    await send_with(step, table.delete(row.key, expect=row.version))
+                    return
+            raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
+
+    # For operators. A path is an id, with the prefix of its tenant.
+
+    async def definition_of(self, path: str) -> bytes:
+        """Return what a `StoredJob` is made of; empty if there is no such schedule."""
+        row = await self._table().get(_record_key(path))
+        return b"" if row is None else row.value.definition
+
+    async def definitions(self, prefix: str = "") -> AsyncGenerator[tuple[str, bytes], None]:
+        """Yield path and definition of each schedule whose path begins with `prefix`, whoever owns it."""
+        table = self._table()
+        async for page in pages(bound().store, table.prefix + quoted(prefix)):
+            for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
+                yield unquoted(row.key.removesuffix("/record")), row.value.definition
+
+    async def _insert(self, job: StoredJob, path: str, record: ScheduleRecord, step: Step) -> None:
+        try:
+            await send_with(step, self._table().put(_record_key(path), record, expect=ABSENT))
+        except Conflict:
+            if not (definition := await self.definition_of(path)):
+                raise
+            if _essence(StoredJob(self.workflow, path, definition)) != _essence(job):
+                raise AlreadyExists(
+                    f"the workflow {self.name} has another schedule {job.id!r}", hint="remove that one first"
+                ) from None
+            await step.saw(b"")
+
+    def _may_access(self, job: StoredJob) -> bool:
+        return self.workflow.runs().may_access(self.workflow.name, job.id, job.owner)
+
+    def _path(self, id_: str) -> str:
+        if type(id_) is not str or not id_.isprintable() or not 0 < len(id_.encode()) <= _MAX_ID:
+            raise InvalidArgument(
+                f"the id of a schedule has 1 to {_MAX_ID} printable bytes, unlike {id_!r:.60}"
+            )
+        return self.workflow.id_prefix() + id_
+
+    def _table(self) -> Table[ScheduleRecord]:
+        return Table(bound().store, _prefix_of(self.workflow, bound()), ScheduleRecord, "a schedule")
+
+
+class _Running(NamedTuple):
+    definition: bytes
+    runner: JobRunner
+    task: asyncio.Task[None]
+
+
+class StoredRunners:
+    """Keeps a `JobRunner` for each stored schedule of a workflow, and feeds all of them from one watch."""
+
+    def __init__(self, workflow: Workflow[..., Any], here: Coordination, clock: ClusterClock) -> None:
+        self._workflow = workflow
+        self._here = here
+        self._prefix = _prefix_of(workflow, here)
+        turn = asyncio.Semaphore(_AT_ONCE)
+        self._runner = partial(JobRunner, here=here, clock=clock, longest_sleep_s=_MAX_SLEEP_S, turn=turn)
+        self._running: dict[str, _Running] = {}
+        self._background = Background(here.entropy.random, longest_pause_s=10.0)
+
+    async def run(self) -> None:
+        """Run the schedules until it is cancelled."""
+        watch = partial(follow, self._here.store, self._prefix, self._apply)
+        try:
+            await self._background.run(f"the schedules of {self._workflow.base}", watch)
+        finally:
+            await self._background.stop()
+
+    def _apply(self, batch: Batch) -> None:
+        by_path: dict[str, list[Change]] = {path: [] for path in self._running} if batch.snapshot else {}
+        for change in batch.changes:
+            path = unquoted(change.key[len(self._prefix) :].partition("/")[0])
+            by_path.setdefault(path, []).append(change)
+        for path, changes in by_path.items():
+            records = [change.value for change in changes if change.key.endswith("/record")]
+            if records or batch.snapshot:
+                self._define(path, records[-1] if records else None)
+            if (running := self._running.get(path)) is not None:
+                running.runner.apply(Batch(batch.revision, tuple(changes), batch.snapshot))
+
+    def _define(self, path: str, record: bytes | None) -> None:
+        """Start, replace or stop the runner of a schedule."""
+        running = self._running.pop(path, None)
+        try:
+            definition = b"" if record is None else read_record(record).definition
+            if running is not None and running.definition == definition:
+                self._running[path], running = running, None
+            elif definition:
+                job = StoredJob(self._workflow, path, definition)
+                job.arguments  # noqa: B018 - it raises if they are for another version of the program
+                runner = self._runner(job)
+                task = self._background.run(f"the schedule of {job.name!r}", runner.compete)
+                self._running[path] = _Running(definition, runner, task)
+        except CoterieError as error:
+            _log.error("this node cannot run the schedule %r of %s: %s", path, self._workflow.base, error)
+        if running is not None:
+            running.task.cancel()
+
+
+def _schedule(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
+    try:
+        if cron is not None and every_s is None:
+            return Cron(cron, tz)
+        if cron is None and every_s is not None:
+            return Every(every_s)
+    except InvalidConfiguration as error:  # It may come from a user.
+        raise InvalidArgument(error.message, hint=error.hint) from None
+    raise InvalidArgument("a schedule takes either cron or every_s")
+
+
+def _essence(job: StoredJob) -> tuple[object, ...]:
+    return job.schedule, job.policy, job.arguments, job.owner and job.owner.identity
+
+
+def _prefix_of(workflow: Workflow[..., Any], here: Coordination) -> str:
+    return f"{here.app}/schedules/{quoted(workflow.base)}/"
+
+
+def _record_key(path: str) -> str:
+    return f"{quoted(path)}/record"
