@@ -65,7 +65,9 @@ def assist_without_a_fence(patch: pytest.MonkeyPatch) -> None:
     """A node that runs a handler for the owner commits under no generation."""
     open_journal = checkpoints.open_journal
     patch.setattr(
-        delegation, "open_journal", lambda runtime, prefix, _: open_journal(runtime, prefix, _NOBODY)
+        delegation,
+        "open_journal",
+        lambda runtime, prefix, _, *rest: open_journal(runtime, prefix, _NOBODY, *rest),
     )
 
 

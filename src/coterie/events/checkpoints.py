@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -40,9 +40,9 @@ PARKED = "parked"
 """The entry among the pages of an event which says that its dead letter needs them."""
 
 
-def open_journal(runtime: Runtime, prefix: str, owner: Owner) -> Journal:
+def open_journal(runtime: Runtime, prefix: str, owner: Owner, on_doubt: Callable[[], None]) -> Journal:
     """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
-    return Journal(runtime.ports.store, prefix, owner=owner, payloads=runtime.results)
+    return Journal(runtime.ports.store, prefix, owner=owner, payloads=runtime.results, on_doubt=on_doubt)
 
 
 def _key(journal: Journal, events: Sequence[Stored]) -> str:
@@ -92,7 +92,8 @@ class Checkpoint:
     def __init__(self, runtime: Runtime, owner: Ownership, subscription: Subscription[object]) -> None:
         keys = Keys(runtime.app.name)
         self._store = runtime.ports.store
-        self.journal: Journal = open_journal(runtime, keys.done(subscription.name, owner.partition), owner)
+        prefix = keys.done(subscription.name, owner.partition)
+        self.journal: Journal = open_journal(runtime, prefix, owner, owner.doubt)
         self._owner = owner
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)

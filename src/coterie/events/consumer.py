@@ -90,7 +90,7 @@ class Consumer:
             await dispatcher.run()
         finally:
             self._dispatcher = None
-            self._owner.in_doubt = True
+            self._owner.doubt()
 
     async def finish(self, within_s: float) -> None:
         """Start no further handler, wait up to `within_s` for those that run, and save the cursor."""

@@ -6,6 +6,7 @@ and the assistant commits under that. So effects happen once in the same way as 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import traceback
 from collections.abc import Sequence
@@ -55,6 +56,8 @@ class _Result(msgspec.Struct, frozen=True):
     """Or a key of `_ERRORS`."""
     error: str = ""
     trace: str = ""
+    in_doubt: bool = False
+    """Whether a commit got no answer."""
 
 
 _HANDLE = Question[_Assignment, _Result]("handle")
@@ -66,7 +69,8 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
     subscription = handler.subscription
 
     async def handle(assignment: _Assignment) -> _Result:
-        journal = open_journal(runtime, keys.done(subscription.name, assignment.partition), assignment)
+        prefix, doubt = keys.done(subscription.name, assignment.partition), asyncio.Event()
+        journal = open_journal(runtime, prefix, assignment, doubt.set)
         scope = EventExecution(
             journal, assignment.events, subscription.transaction is not None, subscription.repeatable
         )
@@ -83,7 +87,8 @@ def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
             text = f"{type(error).__name__}: {error}"
             if outcome == "failed" and unexpected(error) is not None:
                 _log.warning("%s failed: %s", subscription.name, text, exc_info=error)
-            return _Result(journal.keys, outcome, redact(text), redact(traceback.format_exc()))
+            trace = redact(traceback.format_exc())
+            return _Result(journal.keys, outcome, redact(text), trace, doubt.is_set())
         return _Result(journal.keys)
 
     _HANDLE.about(subscription.name).answer(runtime, handle)
@@ -105,8 +110,11 @@ async def delegate(
     except BaseException as error:
         if getattr(error, "outcome", None) is not Outcome.NOT_APPLIED:
             checkpoint.expect(events)
+            owner.doubt()
         raise
     checkpoint.journal.keys.update(result.records)
+    if result.in_doubt:
+        owner.doubt()
     if result.outcome != "handled":
         failure = _ERRORS[result.outcome](result.error)
         failure.add_note(result.trace)

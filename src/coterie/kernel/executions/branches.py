@@ -67,6 +67,11 @@ class Branches:
             branch.parent.children -= 1
         self._on_change()
 
+    async def join(self, within_s: float) -> None:
+        """Wait for all tasks to end, for up to `within_s`."""
+        if tasks := [task for task in self._of_task if task is not None]:
+            await asyncio.wait(tasks, timeout=within_s)
+
     def responsible_for(self, name: str) -> Branch | None:
         """Return the branch `name`, or the one that may yet create it. None if it will not come."""
         number = -1

@@ -15,7 +15,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, NamedTuple, Self, TypeVar
 
-from ...errors import Conflict, CoterieError, Diverged, Fenced, Outcome, Unavailable, outcome_of
+from ...errors import Conflict, CoterieError, Diverged, Fenced, LeaseLost, Outcome, Unavailable, outcome_of
 from ...ports.context import Caller, current
 from ...ports.store import Commit, Store
 from .branches import Branch, Branches
@@ -35,6 +35,8 @@ _MAX_SEEN_BYTES = 16 * 1024 * 1024
 """How much the code may see between two effects."""
 _MAX_BYTES = 256 * 1024 * 1024
 """How much it may record in all."""
+_LAST_BRANCHES_S = 1.0
+"""How long an error waits for the other branches. Some tasks, such as a pool's, never end."""
 _RECORD_BYTES = 100
 """About how much memory a record takes beside its name and its answer."""
 
@@ -129,19 +131,25 @@ class Execution:
             result = await work()
         except Exception as error:
             if self._stopped is None and is_final(error):
-                await self.end()
+                await self.end(error)
             raise
         await self.end()
         return result
 
-    async def end(self) -> None:
-        """Raise unless the code, which has ended, has done all that earlier attempts did (rule 5)."""
+    async def end(self, error: BaseException | None = None) -> None:
+        """Raise unless the code, which has ended, has done all that earlier attempts did (rule 5).
+
+        An `error` may have left the other branches of a `gather` running. They get a moment to finish, and
+        are then stopped: if the end is not stored, the next attempt would repeat what they do unrecorded.
+        """
         if self.is_over:
             return
         await self.recall(END)
+        if error is not None:
+            await self.branches.join(_LAST_BRANCHES_S)
         async with self._turn:  # A task that outlives the code may be in a commit.
             self._check()
-            self.is_over = True
+            self.is_over, self._stopped = True, error
         if self.has_called:
             try:
                 await self.pages.survey()  # So that the block deletes the pages of callees as well.
@@ -179,7 +187,9 @@ class Execution:
         stopped = self._stopped
         self.stop(error)
         is_asked_to_end = isinstance(error, asyncio.CancelledError) and is_cancelled()
-        return stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
+        cause = stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
+        # A lost lease is this node's trouble: a caller is to try again.
+        return Unavailable(cause.message, outcome=cause.outcome) if isinstance(cause, LeaseLost) else cause
 
     async def trim(self) -> None:
         """After a failure, make the calls that have changed nothing count as reads (rule 3)."""
@@ -204,15 +214,15 @@ class Execution:
 
     def scope(self) -> Execution | None:
         """Return what records the steps of the running code."""
-        return None if self.is_over else self
+        return None if self.is_over and self._stopped is None else self
 
     def forked(self, task: asyncio.Future[Any]) -> None:
         """Note that the running code has created a task."""
         self.branches.add(task)
 
     def may_add(self, ask: Ask) -> bool:
-        """Return whether a replay is under way that has no record of anything like `ask`."""
-        return self._replay is not None and bool(self._replay.unmatched) and not self._replay.has(ask)
+        """Return whether a replay is under way in which earlier attempts have done without this read."""
+        return self._replay is not None and self._replay.lacks(ask, self.branches.current())
 
     async def recall(self, ask: Ask) -> Record | None:
         """Return the record of `ask`, or None once it is certain that the operation is a new one."""
@@ -244,14 +254,16 @@ class Execution:
             if self._before_effect is not None:
                 await self._before_effect()
             self.has_written = True
+            conditions = self.pages.next_conditions()  # The owner's checks may change meanwhile.
             try:
                 version = await self.pages.append(records, commit, send)
             except BaseException as error:
                 if outcome_of(error) is Outcome.UNKNOWN:
                     self.in_doubt = True
+                    self.pages.journal.on_doubt()
                     self.stop(error if isinstance(error, CoterieError) else _abandoned(records[-1].name))
                 elif isinstance(error, Conflict):
-                    await self.explain(error, self.pages.next_conditions())
+                    await self.explain(error, conditions)
                 raise
             self._seen_bytes = 0
             for record in records:

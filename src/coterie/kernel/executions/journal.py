@@ -87,6 +87,9 @@ class Journal:
 
     `lease` returns the lease for a new record; without it, the owner has to delete them. `new` says that
     there are certainly no records yet. `payloads` says how results are kept.
+
+    `on_doubt` is called when an effect's commit gets no answer. An owner that outlives the execution must
+    then change its checks before it deletes the pages, or that commit could still land afterwards.
     """
 
     def __init__(
@@ -98,11 +101,13 @@ class Journal:
         lease: Callable[[], Awaitable[int]] = _no_lease,
         new: bool = False,
         payloads: Payloads | None = None,
+        on_doubt: Callable[[], None] = lambda: None,
     ) -> None:
         self.store: Store = store
         self.prefix: str = prefix
         self.owner: Owner = owner
         self.lease: Callable[[], Awaitable[int]] = lease
+        self.on_doubt: Callable[[], None] = on_doubt
         self.keys: set[str] = set()
         """The keys of all records and pages that there may be in the Store."""
         self._payloads = payloads

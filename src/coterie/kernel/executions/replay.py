@@ -8,7 +8,7 @@ one, the code has diverged.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -42,14 +42,20 @@ class Replay:
     def __init__(self, records: Iterable[Record], branches: Branches, changed: asyncio.Event) -> None:
         self.unmatched: deque[Record] = deque(records)
         self.is_over: bool = False
-        self._names = Counter(record.name for record in self.unmatched)
         self._branches = branches
         self._changed = changed
         self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
 
-    def has(self, ask: Ask) -> bool:
-        """Return whether any of the unmatched records has the name of `ask`."""
-        return self._names[ask.name] > 0
+    def lacks(self, ask: Ask, branch: Branch) -> bool:
+        """Return whether a branch has to get to the record of an effect, before any record like `ask`."""
+        for record in self.unmatched:
+            own = self._branches.responsible_for(record.branch)
+            if own is None or f"{branch.name}.".startswith(f"{own.name}."):
+                if record.name == ask.name:
+                    return False
+                if record.kind is not RecordKind.READ:
+                    return True
+        return False
 
     async def take(self, ask: Ask, branch: Branch) -> Record | None:
         """Return the record for `ask` when its turn has come, or None when the replay is over without one."""
@@ -102,7 +108,7 @@ class Replay:
                 break  # The code has no need for this read, perhaps because it has a cache.
             await wait_at_most(self._changed, _PATIENCE_S if busy else _PARENT_PATIENCE_S)
             patient = self._changed.is_set() or not waiters  # If nobody waits, the code is merely slow.
-        self._names[self.unmatched.popleft().name] -= 1
+        self.unmatched.popleft()
         return True
 
     async def _let_code_run(self) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -321,8 +321,13 @@ async def recorded(
         return await read()
     ask = Ask(name, digest_of(arguments) if arguments else b"", keys)
     if version_of is not None and execution.may_add(ask):
-        with suppress(CoterieError):  # Then it is like any other read.
+        try:
             found = await read()
+        except CoterieError as error:  # Unless that is an outage, it is like any other read.
+            if is_outage(error):
+                execution.stop(error)
+                raise
+        else:
             if 0 < version_of(found) < execution.pages.records[0].version:
                 return found
     async with RecordedStep(execution, ask) as step:

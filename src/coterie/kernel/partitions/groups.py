@@ -124,6 +124,10 @@ class Ownership:
                 self.in_doubt = True
                 raise
 
+    def doubt(self) -> None:
+        """Note that a commit which was made with `checks`, and not through `commit`, got no answer."""
+        self.in_doubt = True
+
     async def settle(self) -> None:
         """Make sure that each failed `commit` has either happened or never will. Call it before reading."""
         if self.in_doubt:

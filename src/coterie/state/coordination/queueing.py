@@ -25,7 +25,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
-from .sections import end_section
+from .sections import break_section, end_section
 
 __all__ = ["QueueSpec", "Queues", "held"]
 
@@ -307,17 +307,20 @@ async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[L
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - an asynchronous context runs in a task
     before = task.cancelling()
-    cancelled = False
+    cancelled, section = False, lease.section
 
     def cancel() -> None:
         nonlocal cancelled
         cancelled = True
+        break_section(section, _lost(spec, lease))  # Or the cancelled step would be the code's own failure.
         task.cancel(f"{spec} was lost")
 
     lease.when_lost(cancel)
     try:
         try:
             yield lease
+            if lease.over or not lease.lost:
+                await end_section(lease, well=True)
         except asyncio.CancelledError as error:
             if not cancelled or task.cancelling() > before + 1:
                 raise  # Somebody else cancels the task as well.
@@ -331,10 +334,8 @@ async def held(queues: Queues, spec: QueueSpec, lease: Lease) -> AsyncIterator[L
                     if task.cancelling() > before + 1:
                         raise
             raise _lost(spec, lease)
-        await end_section(lease, well=True)
     except LeaseLost as error:
-        if lease.section is not None:
-            lease.section[0].stop(error)
+        break_section(section, error)
         raise
     finally:
         if cancelled:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from ...errors import DeadlineExceeded
-from ...kernel.executions import Ask, Execution, RecordedStep
+from ...errors import DeadlineExceeded, LeaseLost
+from ...kernel.executions import Ask, Execution, RecordedStep, Section
 from ...ports.store import Commit
 from .lease import Lease
 
-__all__ = ["begin_section", "end_section"]
+__all__ = ["begin_section", "break_section", "end_section"]
 
 
 async def begin_section(
@@ -36,6 +36,12 @@ async def begin_section(
     return lease
 
 
+def break_section(section: tuple[Execution, Section] | None, error: LeaseLost) -> None:
+    """End the attempt that a section belongs to, because its lock was lost."""
+    if section is not None:
+        section[0].stop(error)
+
+
 async def end_section(lease: Lease, *, well: bool) -> None:
     """Call this before a lease is given back. If its section had an effect and ended `well`, so has this."""
     if lease.section is None:
@@ -48,5 +54,7 @@ async def end_section(lease: Lease, *, well: bool) -> None:
                 await step.commit(Commit(), execution.pages.journal.store.commit)
             elif step.record is None:
                 await step.saw(b"")
-    if section.is_intact and (well or not execution.effects):
+    # The journal may end within the section if there was an effect, or if a task of the section goes on.
+    may_be_recorded = execution.has_effects or execution.has_written or section.branch.children > 0
+    if section.is_intact and (well or not may_be_recorded):
         lease.mark = b""

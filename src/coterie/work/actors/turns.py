@@ -138,10 +138,10 @@ class Turn(msgspec.Struct, eq=False, gc=False):
     def open(self, *, new: bool) -> Execution:
         """Return its execution. Only a turn that is resumed can find pages, since the intent comes first."""
         if self.execution is None:
-            resources = self.actor.resources
+            resources, results = self.actor.resources, self.actor.resources.runtime.results
             prefix, owner = resources.spec.keys.journal(self.id), self.actor.partition.owner
             self.execution = Execution(
-                Journal(resources.store, prefix, owner=owner, payloads=resources.runtime.results),
+                Journal(resources.store, prefix, owner=owner, payloads=results, on_doubt=owner.doubt),
                 prefix,
                 new=new,
                 repeatable=resources.spec.repeatable or not (self.replies or self.is_stored),
@@ -168,7 +168,7 @@ class Turn(msgspec.Struct, eq=False, gc=False):
         is_reply = isinstance(error, Exception) and not self.is_reminder and not execution.is_stopped
         if is_reply and (self.actor.resources.errors.find(error) or not is_outage(error)):
             try:
-                await execution.end()
+                await execution.end(error)
             except CoterieError as refused:
                 error = refused
             else:

@@ -159,7 +159,8 @@ class JobRunner:
         job, key = self._job, self._key(run)
         commit = Commit((record, Put(key, b"", node_lease.id)), (), (unchanged, Check(key, ABSENT)))
         version = await node_lease.commit(key, commit)
-        self._view.alive[run.tick] = version
+        if version > self._view.version:  # Otherwise the watch has seen the key, and perhaps its end.
+            self._view.alive[run.tick] = version
         # Runs that may overlap do not end each other's right to write. A workflow never sees its tick.
         fence = None if job.policy.overlap == "allow" or job.starts_runs else f"{self._prefix}run"
         tick = Tick(job.name, node_lease, key, version, fence=fence, run=run)
