@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import deque
 from itertools import count
 from typing import Any
 
@@ -9,8 +11,9 @@ import pytest
 
 from coterie.calls.services import Replies
 from coterie.kernel import Journal, StoreLease
-from coterie.kernel.executions import Intent
+from coterie.kernel.executions import Ask, Execution, Intent, steps
 from coterie.kernel.executions.pages import Pages
+from coterie.kernel.executions.replay import END, Replay
 from coterie.kernel.node_lease import NodeLease
 from coterie.kernel.partitions.groups import Ownership
 from coterie.ports.background import cancel_and_wait
@@ -42,6 +45,62 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "records", property(lambda _: {}))
     patch.setattr(Journal, "conditions", only_the_owner)
     patch.setattr(Pages, "load", load_no_records)
+
+
+@safeguard("executions: recorded reads")
+def read_anew(patch: pytest.MonkeyPatch) -> None:
+    """A replay reads what the data has become, also through its own earlier effects."""
+    patch.setattr(steps, "recording", lambda: None)
+
+
+@safeguard("executions: digests")
+def match_by_name(patch: pytest.MonkeyPatch) -> None:
+    """An effect with other values counts as done already."""
+    patch.setattr(Ask, "matches", lambda ask, record: ask.name == record.name)
+
+
+@safeguard("executions: order")
+def replay_in_any_order(patch: pytest.MonkeyPatch) -> None:
+    """The branch that asks first gets its record first."""
+    advance = Replay._advance
+
+    async def serve_the_first(replay: Replay) -> bool:
+        await asyncio.sleep(0.05)
+        for first in [*replay._waiters.values()][:1]:
+            replay.unmatched = deque(sorted(replay.unmatched, key=lambda each: not first.ask.matches(each)))
+        return replay.is_over or await advance(replay)
+
+    patch.setattr(Replay, "_advance", serve_the_first)
+
+
+@safeguard("executions: outages")
+def record_outages(patch: pytest.MonkeyPatch) -> None:
+    """An outage is an answer like any other, and the attempt goes on."""
+    patch.setattr(steps, "is_outage", lambda _error: False)
+
+
+@safeguard("executions: intents")
+def call_without_an_intent(patch: pytest.MonkeyPatch) -> None:
+    """Only the reply to a call is recorded, so a call that was not followed by an effect is made again."""
+
+    def enter(intent: Intent) -> Any:
+        intent._intent.answer = intent.new_key().encode()
+        return steps.RecordedStep.__aenter__(intent)
+
+    patch.setattr(Intent, "__aenter__", enter)
+
+
+@safeguard("executions: end")
+def end_unchecked(patch: pytest.MonkeyPatch) -> None:
+    """The code may end without effects that an earlier attempt has had."""
+    recall = Execution.recall
+    patch.setattr(Execution, "recall", lambda it, ask: _nothing() if ask is END else recall(it, ask))
+
+
+@safeguard("executions: locks")
+def go_on_in_a_broken_section(patch: pytest.MonkeyPatch) -> None:
+    """A section that was interrupted goes on, whoever has held its lock since."""
+    patch.setattr(Execution, "_check_sections", lambda *_: None)
 
 
 @safeguard("replies")

@@ -1,0 +1,1 @@
+"""The promise of executions, tested on generated programs. Begin at `sweep.py`."""

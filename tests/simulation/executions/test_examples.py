@@ -1,0 +1,107 @@
+"""Short programs: one for each rule, and one for each fault that the generated test found."""
+
+import asyncio
+
+import pytest
+from safeguards import without
+from virtual import FaultyCluster, virtual
+
+from coterie import App, idempotent
+
+from .interpreter import Declined
+from .kinds import persist
+from .programs import Block, Do, Gather, If, Locked, Program, Try
+from .sweep import Case, failures, provoke, report
+
+GET_A, GET_B, PUT_A, PUT_B = Do("get", "a"), Do("get", "b"), Do("put", "a"), Do("put", "b")
+COUNT, DEPOSIT, PUBLISH, RANDOM = Do("count", "a"), Do("deposit"), Do("publish"), Do("random")
+RACE = Gather((Do("get", "a", share=True), PUT_A), (Do("get", "b", share=True), PUT_B))
+
+
+def check(case: Case, *story: str) -> None:
+    findings = provoke(case, *story)
+    assert not (failed := failures(findings)), report(case, failed[0], tries=0)
+    assert any(len(each.trial.met) == len(story) for each in findings)
+
+
+@pytest.mark.parametrize(
+    ("rule", "body", "story", "verdict"),
+    [
+        ("recorded reads", (GET_A, If((PUT_A, PUT_B), ())), ["outage"], "NEEDLESS"),
+        ("digests", (RANDOM, PUT_A, PUT_B), ["outage"], "WRONG"),
+        ("order", (RACE,), ["outage"], "NEEDLESS"),
+        ("outages", (Try((PUT_A,), (PUT_B,), broad=True),), ["refused"], "WRONG"),
+        ("intents", (DEPOSIT,), ["outage"], "WRONG"),
+        ("end", (RANDOM, If((PUT_A, PUT_B), (RANDOM, RANDOM))), ["outage"], "WRONG"),
+        ("locks", (Locked((PUT_A, PUT_B)),), ["outage", "outage"], "WRONG"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_each_rule_is_needed(rule: str, body: Block, story: list[str], verdict: str) -> None:
+    case = Case(Program(body, ("locked",) if rule == "locks" else ()), "call")
+    check(case, *story)
+    with without(f"executions: {rule}"):
+        assert verdict in {finding.verdict for finding in provoke(case, *story)}
+
+
+@pytest.mark.parametrize("kind", ["handler", "message"])
+def test_a_late_commit_does_not_land_once_the_journal_is_deleted(kind: str) -> None:
+    check(Case(Program((PUBLISH,) * 6), kind), "late")
+
+
+@pytest.mark.parametrize("kind", ["call", "message"])
+def test_a_caller_is_not_told_that_a_lock_was_lost(kind: str) -> None:
+    check(Case(Program((Locked((GET_A,)), Try((Locked((PUT_A,)),), (PUT_B,), broad=True))), kind), "stall")
+
+
+@pytest.mark.parametrize(
+    ("body", "story"),
+    [
+        pytest.param((PUT_A, PUT_B), ["lost"], id="a lost answer"),
+        pytest.param((PUT_A, PUT_B), ["outage", "outage"], id="a replay that fails early"),
+        pytest.param((Gather((PUT_A, PUT_A), (GET_B,)),), ["outage"], id="a branch that goes on"),
+    ],
+)
+def test_a_section_goes_on_if_nobody_else_has_held_its_lock(body: Block, story: list[str]) -> None:
+    check(Case(Program((Locked(body),)), "call"), *story)
+
+
+def test_an_outage_while_a_replay_fills_a_cache_is_no_divergence() -> None:
+    check(Case(Program((Do("setting"), PUT_A, PUT_B, PUT_A, PUT_B)), "call"), "outage", "refused")
+
+
+def test_a_read_beside_a_replay_is_recorded() -> None:
+    check(Case(Program((Gather((GET_A, PUT_A), (PUT_B, PUT_B)),)), "call"), "outage", "outage")
+
+
+@pytest.mark.parametrize(("pause_s", "paid"), [(0.1, 1), (3.0, None)])
+@virtual
+async def test_a_branch_that_outlives_an_error_acts_at_most_once(pause_s: float, paid: int | None) -> None:
+    app = App("bank")
+    payments = app.map("payments", int)
+    app.error(Declined)
+
+    async def pay() -> None:
+        await asyncio.sleep(pause_s)
+        await payments.update("ada", lambda count: count + 1, default=0)
+
+    async def decline() -> None:
+        raise Declined
+
+    @app.service
+    class Bank:
+        @idempotent
+        async def settle(self) -> None:
+            await payments.put("begun", 1)
+            await asyncio.gather(pay(), decline())
+
+    async with FaultyCluster(app, nodes=2) as cluster, cluster.caller(store=cluster.store):
+        replies = [None, ("frozen", 3.0)]  # The first write of a reply is its claim.
+        cluster.fault = lambda write: (
+            replies.pop(0) if replies and write.startswith("bank/reply/Bank") else None
+        )
+        with pytest.raises(Declined):
+            await persist(app.client(Bank).settle, "key")
+        await asyncio.sleep(5)
+        assert not replies
+        assert await payments.get("ada") == paid
