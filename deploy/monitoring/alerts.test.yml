@@ -65,6 +65,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="CoterieConsumerLag", group="stuck"}', value: 1}
 
+  - name: actors
+    interval: 1m
+    input_series:
+      - {series: 'coterie_actor_events_total{actor="Fine", event="parked"}', values: 0x30}
+      - {series: 'coterie_actor_events_total{actor="Cart", event="parked"}', values: 0x5 1x25}
+    promql_expr_test:
+      - expr: count by (alertname, actor) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="CoterieActorsParked", actor="Cart"}', value: 1}
+
   - name: what lasts needs a person
     interval: 1m
     input_series:

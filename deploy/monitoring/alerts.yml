@@ -85,6 +85,12 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has parked workflow runs: {{ $value }}."
           description: "They wait until you resume or cancel them. Run `coterie doctor APP`."
+      - alert: CoterieActorsParked
+        expr: sum by (job, actor) (increase(coterie_actor_events_total{event="parked"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.actor }} has parked a reminder or a message."
+          description: "It waits until you resume or cancel it. Run `coterie doctor APP`."
       - alert: CoterieTransactionsInDoubt
         expr: max by (job) (coterie_transactions_in_doubt) > 0
         for: 10m

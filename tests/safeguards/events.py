@@ -310,14 +310,23 @@ def blame_the_event(patch: pytest.MonkeyPatch) -> None:
 
 @safeguard("events: splitting a failed batch")
 def fail_batches_as_one(patch: pytest.MonkeyPatch) -> None:
-    """The first event of a batch takes the blame for all."""
+    """All events of a batch take the blame for one."""
     recover = _Dispatcher._recover
 
-    async def blame_the_first(dispatcher: _Dispatcher, worker: Any, error: Exception) -> None:
-        worker.events = worker.events[:1]
+    async def blame_all(dispatcher: _Dispatcher, worker: Any, error: Exception) -> None:
+        if worker.batch:
+            await dispatcher._keep_together(worker.batch)
         await recover(dispatcher, worker, error)
 
-    patch.setattr(_Dispatcher, "_recover", blame_the_first)
+    patch.setattr(_Dispatcher, "_recover", blame_all)
+    patch.setattr(_Dispatcher, "_dissolve", _always(None))
+
+
+@safeguard("events: keeping a batch together")
+def forget_batches(patch: pytest.MonkeyPatch) -> None:
+    """A new owner puts events that have had effects into another batch."""
+    cursor = Progress.cursor
+    patch.setattr(Progress, "cursor", lambda self: replace(cursor(self), batches=()))
 
 
 @safeguard("events: waiting for an upgrade")

@@ -86,7 +86,7 @@ class TopicBlock(Block):
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
-        return IDS_S if entry.key.startswith(Keys(app).ids) else 0.0
+        return IDS_S if entry.key.startswith((Keys(app).ids, Keys(app).journals)) else 0.0
 
     async def open(self) -> None:
         runtime = self.runtime

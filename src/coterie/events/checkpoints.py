@@ -1,17 +1,16 @@
 """`Checkpoint`: what the Store knows of a group's progress in one partition.
 
 The cursor is written about once a second. In between, each commit of a handler adds a record to a journal:
-`<offset>` says that events are done, and below `<offset>/` are the pages of its handler's execution.
-They are deleted once the cursor covers the event, unless it has become a dead letter.
+`<offset>` says that events are done, and below `<offset>/` are the pages of its handler's execution. A batch
+goes by its last offset.
+They are deleted once the cursor covers the event, unless it has become a dead letter: see `parked`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -26,18 +25,16 @@ from ..ports.log import Stored
 from ..ports.store import Commit, Put
 from .events import encode, journal_of
 from .keys import Keys
+from .parked import PARKED, REPLAY, ParkedJournal
 from .positions import start_of
 from .progress import MAX_EVENTS, Cursor, Progress, read_cursor
 from .publishing import Publisher
 from .restored import forget_lost, offsets_of
 from .topic import Subscription
 
-__all__ = ["PARKED", "Checkpoint", "EventExecution", "done_step", "open_journal"]
+__all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
 
 _log = logging.getLogger("coterie.topics")
-
-PARKED = "parked"
-"""The entry among the pages of an event which says that its dead letter needs them."""
 
 
 def open_journal(runtime: Runtime, prefix: str, owner: Owner, on_doubt: Callable[[], None]) -> Journal:
@@ -64,6 +61,9 @@ class EventExecution(msgspec.Struct, gc=False):
     commits: bool = False
     """Whether the only step is the handler's transaction, which ends the events."""
     repeatable: bool = False
+    before_effect: Callable[[], Awaitable[None]] | None = None
+    batch: Sequence[Stored] = ()
+    """What the handler gets instead, if the only event replays the dead letters of a batch."""
     built: Execution | None = None
 
     def scope(self) -> Execution | Step | None:
@@ -77,12 +77,10 @@ class EventExecution(msgspec.Struct, gc=False):
     def open(self, *, new: bool = True) -> Execution:
         """Return the execution. Unless it is `new`, call this before the handler runs."""
         if self.built is None:
-            journal, events = self.journal, self.events
-            prefix = f"{journal.prefix}{journal_of(events[0]):016}/"
-            if len(events) > 1:  # Another batch may end with the same event, and must not get these results.
-                digest = hashlib.blake2b(encode([each.offset for each in events]), digest_size=8)
-                prefix = f"{_key(journal, events)}/{digest.hexdigest()}/"
-            self.built = Execution(journal, prefix, new=new, repeatable=self.repeatable)
+            prefix = f"{self.journal.prefix}{journal_of(self.events[-1]):016}/"
+            self.built = Execution(
+                self.journal, prefix, new=new, repeatable=self.repeatable, before_effect=self.before_effect
+            )
         return self.built
 
 
@@ -101,8 +99,8 @@ class Checkpoint:
         self._saving = asyncio.Lock()
         self._random = runtime.ports.entropy.random
         self._deaths = (0, 0)
-        self._kept_for: dict[int, float] = {}
-        """For the journal of each dead letter: the offset of the event that replays it, or infinity."""
+        self._replayed_by: dict[int, int] = {}
+        """For the journal of a dead letter: the offset of the event that replays it."""
         self.suspects_below: int = 0
         """One of the events below this offset may be what has killed the last owners."""
 
@@ -135,9 +133,7 @@ class Checkpoint:
             self.suspects_below = min(end, cursor.position + MAX_EVENTS) if self._deaths[0] >= SUSPECT else 0
         await self._write(cursor)
         progress = Progress(cursor, subscription.group, handled, order=subscription.order)
-        pages = [key for key in self.journal.keys if "/" in key[len(self.journal.prefix) :]]
-        self._kept_for = {self._offset(key): math.inf for key in pages if key.endswith(f"/{PARKED}")}
-        progress.begun = set(map(self._offset, pages)) - self._kept_for.keys()
+        progress.begun = self._sort_pages()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
         return progress, [offset for offset in cursor.open if offset not in handled]
 
@@ -149,13 +145,34 @@ class Checkpoint:
     def _offset(self, key: str) -> int:
         return int(key[len(self.journal.prefix) :].partition("/")[0])
 
-    def resume(self, event: Stored) -> None:
-        """Note that `event` is being handled.
+    def _sort_pages(self) -> set[int]:
+        """Leave the journals of dead letters alone, and return the offsets of all others."""
+        keys, begin = self.journal.keys, len(self.journal.prefix)
+        pages = {key: (self._offset(key), name) for key in keys if (name := key[begin:].partition("/")[2])}
+        parked = {offset for offset, name in pages.values() if name == PARKED}
+        for key, (offset, name) in pages.items():
+            if offset in parked:
+                keys.remove(key)
+            elif name.startswith(REPLAY):
+                latest = self._replayed_by.get(offset, 0)
+                self._replayed_by[offset] = max(latest, int(name.removeprefix(REPLAY)))
+        return {offset for offset, _ in pages.values()} - parked
 
-        If it replays a dead letter, that one's journal ends with it.
-        """
-        if journal_of(event) in self._kept_for:
-            self._kept_for[journal_of(event)] = event.offset
+    def parked(self, offset: int) -> ParkedJournal:
+        """Return the journal under `offset`, for a dead letter."""
+        return ParkedJournal(self.journal, self._owner, offset)
+
+    async def resume(self, event: Stored) -> Sequence[Stored]:
+        """If `event` replays a dead letter, let that one's journal end with it, and return its batch."""
+        if (offset := journal_of(event)) == event.offset:
+            return ()
+        self._replayed_by[offset] = event.offset
+        return await self.parked(offset).resume(event)
+
+    async def write(self, progress: Progress) -> None:
+        """Write the cursor."""
+        async with self._saving:
+            await self._write(progress.cursor())
 
     async def save(self, progress: Progress, *, last: bool = False) -> None:
         """Write the cursor, and then delete the records that it covers. `last` says that the owner leaves."""
@@ -168,6 +185,9 @@ class Checkpoint:
             parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self._owner.checks))
             await asyncio.gather(*map(self._owner.commit, parts))
             self.journal.keys.difference_update(covered)
+            if self._replayed_by:
+                for offset in {self._offset(key) for key in covered if f"/{REPLAY}" in key}:
+                    self._replayed_by.pop(offset, None)
 
     def _covered(self, cursor: Cursor, begun_below: int) -> list[str]:
         still_open = set(cursor.open)
@@ -178,24 +198,23 @@ class Checkpoint:
         return sorted(
             key
             for key in self.journal.keys
-            if (offset := self._kept_for.get(self._offset(key), self._offset(key))) < cursor.position
+            if (offset := self._replayed_by.get(self._offset(key), self._offset(key))) < cursor.position
             and offset not in still_open
             and offset not in parked
         )
 
     async def _write(self, cursor: Cursor) -> None:
         if (cursor := replace(cursor, deaths=self._deaths)) != self._saved:
+            self._saved = None  # The commit may take effect although it fails.
             await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._saved = cursor
 
-    async def commit_done(self, event: Stored, put: Put, *, keeps_journal: bool) -> None:
-        """Commit `put`, and with it that `event` is done: exactly once, however long an outage lasts."""
-        puts: tuple[Put, ...] = (put,)
-        outages = 0
-        if keeps_journal:
-            self._kept_for[journal_of(event)] = math.inf
-            key = f"{self.journal.prefix}{journal_of(event):016}/{PARKED}"
-            puts = (put, await self.journal.put(key, StepRecord(PARKED)))
+    async def commit_done(self, event: Stored, journal: int | None, put: Put) -> None:
+        """Commit `put`, and with it that `event` is done: exactly once, however long an outage lasts.
+
+        The journal under the offset `journal` is parked by the same commit.
+        """
+        puts, outages = (put,) if journal is None else (put, await self.parked(journal).mark()), 0
         while True:
             try:
                 await self._owner.commit(await done_step(self.journal, (event,)).add_to(Commit(puts)))

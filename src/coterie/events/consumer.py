@@ -14,24 +14,25 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from operator import attrgetter
 from typing import NoReturn
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
-from ..errors import Conflict, Overloaded, Unavailable
+from ..errors import Conflict, Diverged, Overloaded, Parked
 from ..kernel import Runtime
 from ..kernel.commits import fitting
-from ..kernel.executions import OUTAGES, SUSPECT, Again, Failed, Tries, patiently
+from ..kernel.executions import MANY_OUTAGES, OUTAGES, SUSPECT, Again, Failed, Tries, patiently
 from ..kernel.partitions.groups import Ownership
 from ..kernel.telemetry.logs import unexpected
 from ..ports.background import Background
-from .checkpoints import Checkpoint, EventExecution
-from .delegation import delegate
+from ..ports.store import Commit
+from .checkpoints import Checkpoint, EventExecution, done_step
+from .delegation import AssistantDied, delegate
+from .events import journal_of
 from .fetching import Fetcher
 from .handling import Handler, Undecodable
-from .progress import Lane, Progress
+from .progress import Lane, Progress, events_of
 from .publishing import Publisher
 from .sharing import Rerun, SharedCommits
 from .topic import BATCH_KEYS
@@ -346,10 +347,13 @@ class _Dispatcher:
         suspects = progress.ready[0].events[0].offset < self._checkpoint.suspects_below
         batch = worker.batch = progress.take_batch(1 if suspects else self._most)
         lane = worker.lane = next(iter(batch))
-        events = [event for each, count in batch.items() for event in each.events[:count]]
-        events.sort(key=attrgetter("offset"))
-        journal, repeatable = self._checkpoint.journal, self._subscription.repeatable
-        scope = worker.scope = EventExecution(journal, events, self._commits, repeatable)
+        events, journal = events_of(batch), self._checkpoint.journal
+        keep = partial(self._keep_together, batch) if len(events) > 1 else None
+        scope = worker.scope = EventExecution(
+            journal, events, self._commits, self._subscription.repeatable, keep
+        )
+        if lane.batch is not None and not lane.batch.is_whole:
+            raise _Refused(Failed(Tries(1), Parked("other events of its batch have been given up or lost")))
         worker.began, began = self._loop.time(), self._monotonic()
         try:
             await self._resume(worker, lane, scope)
@@ -357,25 +361,40 @@ class _Dispatcher:
             self._handler.meter.ended(self._monotonic() - began)
         self._done(batch)
 
+    async def _keep_together(self, lanes: Mapping[Lane, int]) -> None:
+        """Before the first effect of a batch, let the cursor say which events it has."""
+        batch = next(iter(lanes)).batch or self.progress.keep_together(lanes)
+        if not batch.is_saved:
+            await self._checkpoint.write(self.progress)
+            batch.is_saved = True
+
     async def _resume(self, worker: _Worker, lane: Lane, scope: EventExecution) -> None:
         """Call the handler for events that may have been begun before, unless the supervisor refuses."""
         owner, checkpoint, last = self._owner, self._checkpoint, scope.events[-1]
-        deaths = SUSPECT if last.offset < checkpoint.suspects_below else 0
-        new = not deaths and last.offset not in self.progress.begun
+        is_suspect = last.offset < checkpoint.suspects_below
+        new = not is_suspect and last.offset not in self.progress.begun
         execution = scope.open(new=new)
-        checkpoint.resume(last)
         worker.began = math.inf  # Its time does not run while it waits for other suspects.
+        scope.batch = await patiently(partial(checkpoint.resume, last), self._random)
+        await patiently(execution.load, self._random)
+        if scope.batch and not self._subscription.batches:
+            raise Diverged("this event stands for a batch, and the handler takes single events now")
+        deaths = SUSPECT if is_suspect else int(lane.died or execution.pages.tries.deaths > 0)
         async with self._supervisor.admit(
             execution, self._subscription.retry, after=lane.after, deaths=deaths
         ) as verdict:
             worker.began, attempt = self._loop.time(), execution.pages.tries.failures + 1
             if verdict is not None:
                 raise _Refused(verdict)
-            if not worker.address:
+            lane.died = False
+            if worker.address:
+                execution.has_written = execution.in_doubt = True  # For all that this node knows.
+                channel = self._channels[worker.address]
+                await delegate(channel, owner, checkpoint, scope.events, attempt, new=new)
+            else:
                 await execution.run(partial(self._handler.call, owner.partition, scope, attempt))
-                return
-            execution.has_written = execution.in_doubt = True  # For all that this node knows.
-            await delegate(self._channels[worker.address], owner, checkpoint, scope.events, attempt, new=new)
+            if deaths and not self._commits:  # The next suspect may kill the node before the cursor is saved.
+                await owner.commit(await done_step(checkpoint.journal, scope.events).add_to(Commit()))
 
     async def _linger(self) -> None:
         """Wait until a batch is full, for up to `within_s`."""
@@ -412,22 +431,40 @@ class _Dispatcher:
             self._release(lanes)
             return
         self.progress.begun.add(events[-1].offset)
+        if isinstance(error, AssistantDied):  # The next attempt counts that before it begins.
+            lane.died, lane.after = True, None
+            self.progress.fail(lane)
+            self._release(lanes)
+            return
         verdict = error.verdict if isinstance(error, _Refused) else await self._judge(lane, scope, error)
-        if isinstance(verdict, Again) and (verdict.tries.outages or len(events) == 1):
+        execution = scope.open()
+        if lane.batch is not None and lane.batch.is_whole and not execution.has_effects:
+            await self._dissolve(lanes)
+        is_unit = len(events) == 1 or lane.batch is not None
+        if isinstance(verdict, Again) and (is_unit or verdict.tries.outages):
+            lane.waiting = verdict.tries.outages >= MANY_OUTAGES and execution.pages.have_effects
             self._retry(worker.address, lanes, verdict)
-        elif len(events) > 1:
+        elif isinstance(verdict, Failed) and is_unit:
+            await self._give_up(lanes, verdict, has_effects=execution.has_effects)
+        else:
             text = "%s: a batch failed; retrying each event alone: %r"
             _log.warning(text, self._subscription.name, error, exc_info=unexpected(error))
             for each, count in lanes.items():
                 each.alone = count
             self._release(lanes)
-        elif isinstance(verdict, Failed):
-            await self._give_up(lane, verdict, has_effects=scope.open().has_effects)
+
+    async def _dissolve(self, lanes: Iterable[Lane]) -> None:
+        """Let the events of a batch go their own ways, since it has changed nothing after all."""
+        for lane in lanes:
+            lane.batch = None
+        await patiently(partial(self._checkpoint.write, self.progress), self._random)
 
     async def _judge(self, lane: Lane, scope: EventExecution, error: BaseException) -> Again | Failed:
         if type(error) is Conflict and self._subscription.gives == "events":
             error = Overloaded(error.message)  # A view must not lose an event to contention.
         policy = self._subscription.retry
+        if len(scope.events) > 1 and lane.batch is None:  # Each event gets its own attempts.
+            policy = replace(policy, attempts=1)
         gives_up = self._subscription.dead_letter is not None
         return await self._supervisor.judge(
             scope.open(),
@@ -448,7 +485,8 @@ class _Dispatcher:
             self._slots[address] -= slots
             self._release(lanes)
 
-        self.progress.fail(lane)
+        for each in lanes if lane.batch else (lane,):
+            self.progress.fail(each)
         lane.after, lane.failures = verdict, verdict.tries.failures
         if slots and self._slots.total() == len(self._workers):  # Otherwise an event that waits has said so.
             _log.warning("%s waits for an outage to end: %r", self._subscription.name, verdict.error)
@@ -457,36 +495,29 @@ class _Dispatcher:
         self._slots[address] += slots
         self._loop.call_later(verdict.pause_s, retry)
 
-    async def _give_up(self, lane: Lane, verdict: Failed, *, has_effects: bool) -> None:
-        """Make a dead letter of an event. If the group has none, it holds up its key until it succeeds."""
-        event, (tries, error) = lane.events[0], astuple(verdict)
+    async def _give_up(self, lanes: Mapping[Lane, int], verdict: Failed, *, has_effects: bool) -> None:
+        """Make dead letters of events. If the group has none, they hold up their keys until they succeed."""
+        events, batch, (tries, error) = events_of(lanes), next(iter(lanes)).batch, astuple(verdict)
         if self._subscription.dead_letter is None:
-            self._retry(_HERE, {lane: 1}, Again(_HOLD_S, Tries(max(1, tries.failures))))
-            _log.error(
-                "%s: the event at offset %d cannot be handled: %s",
-                self._subscription.name,
-                event.offset,
-                error,
-            )
+            self._retry(_HERE, lanes, Again(_HOLD_S, Tries(max(1, tries.failures))))
+            text = "%s: the event at offset %d cannot be handled: %s"
+            _log.error(text, self._subscription.name, events[0].offset, error)
             return
-        self._handler.count("failed")
-        commit = partial(self._checkpoint.commit_done, event, keeps_journal=has_effects)
-        attempts = tries.failures + tries.deaths
-        await patiently(  # The dead letters may have no room for it.
-            partial(
-                self._handler.give_up,
-                self._owner.partition,
-                event,
-                attempts,
-                error,
-                commit,
-                has_journal=has_effects,
-            ),
-            self._random,
-        )
-        self.progress.fail(lane)
-        self.progress.done(lane)
-        self.progress.release(lane)
+        offset = journal_of(events[-1])
+        journal = offset if batch or has_effects or offset != events[-1].offset else None
+        if batch is not None:
+            await patiently(partial(self._checkpoint.parked(offset).keep_batch, events), self._random)
+        where, attempts = self._owner.partition, tries.failures + tries.deaths
+        for event in events:
+            self._handler.count("failed")
+            commit = partial(self._checkpoint.commit_done, event, journal)
+            give_up = partial(self._handler.give_up, where, event, attempts, error, commit, journal=journal)
+            await patiently(give_up, self._random)  # The dead letters may have no room for it.
+        for lane, count in lanes.items():
+            self.progress.fail(lane)
+            for _ in range(count):
+                self.progress.done(lane)
+        self._release(lanes)
 
     def _release(self, lanes: Iterable[Lane]) -> None:
         for lane in lanes:
@@ -518,7 +549,7 @@ class _Dispatcher:
                 "raise timeout_s, or start a workflow for long work"
             )
         elif worker.address and not self._owner.groups.is_member(worker.address):
-            worker.interrupted = Unavailable(f"the node at {worker.address} has left the cluster")
+            worker.interrupted = AssistantDied(f"the node at {worker.address} has left the cluster")
         else:
             return
         worker.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.

@@ -2,11 +2,14 @@
 
 A Log cannot delete single records, so a marker in the Store says that a letter is resolved. A replay writes
 the marker in the commit that publishes the event again. So it happens once, however often it is attempted.
+
+A batch that has had an effect is replayed as a whole, by the letter of its last event: see `parked`.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from typing import Any
 
 import msgspec
@@ -18,11 +21,12 @@ from ..ports.log import Bounds, Record, Stored
 from ..ports.store import ABSENT, Check, Commit, Put
 from .events import ID, JOURNAL, OMITTED, ONLY, header, number_of
 from .keys import Keys
+from .parked import BATCH, PARKED, REPLAY
 from .publishing import Publisher
 from .reading import Position
 from .topic import Subscription, Topic
 
-__all__ = ["DeadLetter", "DeadLetters", "records_within"]
+__all__ = ["DeadLetter", "DeadLetters", "expendable_below", "records_within"]
 
 _PAGE = 200
 _FAILURE = frozenset({"topic", "group", "partition", "offset", "attempts", "error", "trace"})
@@ -39,6 +43,21 @@ class DeadLetter(msgspec.Struct, frozen=True):
     """The offset under which the effects of its handler are recorded. Empty if it had none."""
     marker: str
     """The key that exists once the letter is resolved."""
+
+    @property
+    def partition(self) -> int:
+        """The partition that its event had."""
+        return int(self.id.partition(":")[0])
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether another letter stands for its batch."""
+        return bool(self.journal) and int(self.id.partition(":")[2]) < int(self.journal)
+
+    @property
+    def execution(self) -> tuple[str, int, str]:
+        """What it has in common with the other letters of its batch, and with no others."""
+        return self.group, self.partition, self.journal or self.id
 
 
 class DeadLetters:
@@ -57,15 +76,19 @@ class DeadLetters:
             resolved = {entry.key for entry in await read_all(self._store, prefix)}
             async for stored in records_within(publisher, partition, bounds):
                 facts = dict(stored.record.headers)
-                # A restored Log reuses offsets, but not outbox numbers.
-                marker = f"{prefix}{stored.offset:016}/{number_of(stored.record)}"
+                marker = _marker(prefix, stored)
                 ours = facts.keys() >= _FAILURE and facts["topic"] == self._topic.name
                 if ours and marker not in resolved:
                     id_ = f"{facts['partition']}:{facts['offset']}"
                     yield DeadLetter(id_, facts["group"], stored, facts.get(JOURNAL, ""), marker)
 
-    async def replay(self, letter: DeadLetter) -> bool:
-        """Publish the event again under its old id, for its group only. False if it is already resolved."""
+    async def replay(self, letter: DeadLetter, *, restart: bool = False) -> bool:
+        """Publish the event again under its old id, for its group only. False if it is already resolved.
+
+        Its handler continues where it was, or with `restart` forgets the effects that it has had.
+        """
+        if letter.is_follower:
+            return await self._resolve(letter)
         publisher = self._runtime.bindings[Publisher, self._topic]
         record = letter.stored.record
         if header(record, OMITTED):
@@ -76,7 +99,10 @@ class DeadLetters:
             *(each for each in own if each[0] != ID),
             (ONLY, f"{letter.group}@{letter.journal}".removesuffix("@")),
         )
-        where = int(letter.id.partition(":")[0]) if letter.journal else None
+        if restart:
+            with suppress(Conflict):  # It is resolved already.
+                await self._erase_journal(letter, (PARKED, REPLAY, BATCH), Check(letter.marker, ABSENT))
+        where = letter.partition if letter.journal else None
         put, partition = publisher.stage(Record(record.value, record.key, headers), id_=id_, partition=where)
         done = await self._resolve(letter, put)
         publisher.wake(partition)
@@ -85,11 +111,16 @@ class DeadLetters:
     async def drop(self, letter: DeadLetter) -> bool:
         """Resolve a letter without handling it. False if it is already resolved."""
         dropped = await self._resolve(letter)
-        if dropped and letter.journal:
-            unit, partition = f"{letter.group}/{self._topic.name}", int(letter.id.partition(":")[0])
-            prefix = f"{Keys(self._runtime.app.name).done(unit, partition)}{int(letter.journal):016}/"
-            await erase(self._store, [entry.key for entry in await read_all(self._store, prefix)])
+        if dropped and not letter.is_follower:
+            await self._erase_journal(letter, ())
         return dropped
+
+    async def _erase_journal(self, letter: DeadLetter, but: tuple[str, ...], *checks: Check) -> None:
+        if letter.journal:
+            done = Keys(self._runtime.app.name).done(f"{letter.group}/{self._topic.name}", letter.partition)
+            prefix = f"{done}{int(letter.journal):016}/"
+            keys = [entry.key for entry in reversed(await read_all(self._store, prefix))]
+            await erase(self._store, [key for key in keys if not key[len(prefix) :].startswith(but)], checks)
 
     async def prune(self) -> None:
         """Delete the markers of letters that retention has deleted."""
@@ -116,6 +147,22 @@ class DeadLetters:
                 bounds = await publisher.log.bounds(publisher.name, partition)
                 found.append((publisher, partition, keys.resolved(source.name, partition), bounds))
         return found
+
+
+def _marker(prefix: str, letter: Stored) -> str:
+    return f"{prefix}{letter.offset:016}/{number_of(letter.record)}"  # A restored Log reuses only offsets.
+
+
+async def expendable_below(runtime: Runtime, topic: Topic[Any], partition: int, expired: Bounds) -> int:
+    """Return up to which offset retention may delete: it keeps open letters whose work is half done."""
+    if any(each.dead_letter is topic for each in runtime.app.declared(Subscription).values()):
+        prefix = Keys(runtime.app.name).resolved(topic.name, partition)
+        publisher = runtime.bindings[Publisher, topic]
+        async with aclosing(records_within(publisher, partition, expired)) as letters:
+            async for each in letters:
+                if header(each.record, JOURNAL) and not await runtime.ports.store.get(_marker(prefix, each)):
+                    return each.offset
+    return expired.next
 
 
 async def records_within(

@@ -17,6 +17,7 @@ import msgspec
 from ..errors import Diverged, Outcome, Unavailable
 from ..kernel import Runtime
 from ..kernel.executions import is_cancelled, is_outage
+from ..kernel.members import members_of
 from ..kernel.partitions.groups import Ownership
 from ..kernel.questions import Question
 from ..kernel.telemetry.logs import mark_logged, redact, unexpected
@@ -27,14 +28,19 @@ from .checkpoints import Checkpoint, EventExecution, open_journal
 from .handling import Handler, Undecodable
 from .keys import Keys
 
-__all__ = ["assist", "delegate"]
+__all__ = ["AssistantDied", "assist", "delegate"]
 
 _log = logging.getLogger("coterie.topics")
 _MAX_TIMEOUT_S = 86400.0
+_LOOKS = 20
 
 
 class AssistantError(Exception):
     """A handler has failed on another node."""
+
+
+class AssistantDied(Unavailable):
+    """The node that ran a handler has left the cluster, perhaps because of the handler."""
 
 
 class _Assignment(msgspec.Struct, frozen=True):
@@ -105,12 +111,16 @@ async def delegate(
 ) -> None:
     """Let the node at the end of `channel` handle events, and raise an error like that of its handler."""
     assignment = _Assignment(owner.partition, events, attempt, new, owner.checks)
+    runtime = owner.groups.runtime
+    asked = {each.id for each in members_of(runtime) if each.address == channel.address}
     try:  # The consumer cancels this when the handler's time is up, or the assistant leaves the cluster.
         result = await _HANDLE.about(owner.unit).ask(channel, assignment, timeout_s=_MAX_TIMEOUT_S)
     except BaseException as error:
         if getattr(error, "outcome", None) is not Outcome.NOT_APPLIED:
             checkpoint.expect(events)
             owner.doubt()
+            if isinstance(error, Unavailable) and await _have_died(runtime, asked):
+                raise AssistantDied(f"the node at {channel.address} has left the cluster") from error
         raise
     checkpoint.journal.keys.update(result.records)
     if result.in_doubt:
@@ -120,3 +130,12 @@ async def delegate(
         failure.add_note(result.trace)
         mark_logged(failure)  # By the assistant.
         raise failure
+
+
+async def _have_died(runtime: Runtime, ids: set[str]) -> bool:
+    """Return whether nodes that gave no answer lose their leases. Otherwise the network was to blame."""
+    for _ in range(_LOOKS):
+        await asyncio.sleep(2 * runtime.lease_s / _LOOKS)
+        if ids.isdisjoint(each.id for each in members_of(runtime)):
+            return True
+    return False

@@ -55,6 +55,8 @@ class PartitionFacts(msgspec.Struct, frozen=True, kw_only=True):
     expired: bool
     """Whether retention has deleted events that the group has not handled."""
     node: str | None
+    waiting: int = 0
+    """How many handlers have had an effect, and have met nothing but outages for a minute or more."""
 
 
 class GroupFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,6 +121,7 @@ async def _partition(runtime: Runtime, topic: Topic[Any], group: str, partition:
         oldest_s=round(max(0.0, runtime.ports.clock.time() - oldest[0].time), 3) if oldest else None,
         expired=cursor.committed < bounds.first,
         node=None if owner is None else names.get(owner.value, owner.value.decode()),
+        waiting=cursor.waiting,
     )
 
 

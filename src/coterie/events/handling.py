@@ -24,7 +24,7 @@ from ..ports.context import CURRENT, Call, Metadata, Principal
 from ..ports.log import Record, Stored
 from ..ports.store import Put
 from .checkpoints import EventExecution
-from .events import JOURNAL, OMITTED, RESERVED, SEEN, encode, event_of, header, journal_of
+from .events import JOURNAL, OMITTED, RESERVED, SEEN, encode, event_of, header
 from .topic import Subscription
 from .tracing import processing
 
@@ -113,7 +113,7 @@ class Handler:
             CURRENT.get().metadata = Metadata(principal=owner)
         try:
             if gives == "batch":
-                return [topic.decode(each.record) for each in events]
+                return [topic.decode(each.record) for each in execution.batch or events]
             if gives == "events":
                 return [
                     event_of(topic.decode(each.record), topic.name, partition, each, attempt)
@@ -152,7 +152,7 @@ class Handler:
         error: BaseException,
         commit: Callable[[Put], Awaitable[object]],
         *,
-        has_journal: bool,
+        journal: int | None,
     ) -> None:
         """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
         subscription, record = self.subscription, event.record
@@ -165,8 +165,8 @@ class Handler:
             "error": redact(f"{type(error).__name__}: {error}")[:_MAX_ERROR],
             "trace": redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:],
         }
-        if has_journal:
-            facts[JOURNAL] = str(journal_of(event))
+        if journal is not None:
+            facts[JOURNAL] = str(journal)
         kept = [each for each in record.headers if each[0] not in RESERVED]
         assert subscription.dead_letter is not None  # noqa: S101 - the consumer has looked
         publisher = subscription.dead_letter.binding()

@@ -31,6 +31,7 @@ class Keys(GroupKeys):
         super().__init__(app, "topic")
         self.all: str = f"{app}/topic/"
         self.cursors: str = f"{self.all}cursor/"
+        self.journals: str = f"{self.all}done/"
         self.ids: str = f"{self.all}id/"
 
     def cursor(self, unit: str, partition: int) -> str:
@@ -39,7 +40,7 @@ class Keys(GroupKeys):
 
     def done(self, unit: str, partition: int) -> str:
         """Return what the keys of handled events begin with."""
-        return f"{self.all}done/{unit}/{partition:04}/"
+        return f"{self.journals}{unit}/{partition:04}/"
 
     def outbox(self, topic: str, partition: int) -> str:
         """Return what the keys of events on their way to the Log begin with."""

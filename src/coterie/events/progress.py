@@ -3,12 +3,15 @@
 Events with the same key form a lane, and are handled one after the other. Lanes overtake each other. If the
 first event of a lane is stuck and memory runs short, the key is parked: its later events stay in the Log, and
 only the offset of the first one is remembered. So a stuck key costs a few bytes, however many events it has.
+
+A handler's journal fits only the events that it was given. So a `Batch` stays together after an effect.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -19,7 +22,7 @@ from ..ports.log import Segment, Stored
 from .appending import size_of
 from .events import ONLY, header, journal_of, number_of
 
-__all__ = ["Cursor", "Lane", "Parked", "Progress", "read_cursor"]
+__all__ = ["Batch", "Cursor", "Lane", "Parked", "Progress", "events_of", "read_cursor"]
 
 Order: TypeAlias = Literal["none", "key", "partition"]
 """Which events are handled one after the other."""
@@ -55,6 +58,10 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """How many unfinished events have failed, or wait behind one that has."""
     deaths: tuple[int, int] = (0, 0)
     """How many owners in a row have vanished while `committed` was the same, and what it was."""
+    batches: tuple[tuple[int, ...], ...] = ()
+    """The offsets of each `Batch`."""
+    waiting: int = 0
+    """How many handlers have had an effect, and have met nothing but outages for long."""
 
     @property
     def committed(self) -> int:
@@ -65,7 +72,8 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         """Return the cursor of a group that knows nothing of the events from the offset `end` on."""
         still_open = tuple(offset for offset in self.open if offset < end)
         parked = {key: rest for key, rest in self.parked.items() if rest.offset < end}
-        return Cursor(min(self.position, end), still_open, self.number, parked)
+        batches = tuple(offsets for offsets in self.batches if offsets[-1] < end)
+        return Cursor(min(self.position, end), still_open, self.number, parked, batches=batches)
 
     @property
     def unfinished(self) -> int:
@@ -91,6 +99,33 @@ class Lane(msgspec.Struct, eq=False, gc=False):
     """How many attempts at the first event have failed."""
     after: Again | None = None
     """How the last attempt at it has ended."""
+    died: bool = False
+    """Whether an assistant has died in it."""
+    waiting: bool = False
+    """See `Cursor.waiting`."""
+    batch: Batch | None = None
+    """The one that its first events belong to."""
+
+
+class Batch(msgspec.Struct, eq=False):
+    """Events that are only handled together, since their handler may have had an effect."""
+
+    offsets: tuple[int, ...]
+    lanes: Counter[Lane]
+    """How many of the first events of each lane belong to it."""
+    is_saved: bool = False
+    """Whether the Store's cursor certainly has it."""
+
+    @property
+    def is_whole(self) -> bool:
+        """False if the last owner has given up some of its events, or retention has deleted them."""
+        return self.lanes.total() == len(self.offsets)
+
+
+def events_of(lanes: Mapping[Lane, int]) -> list[Stored]:
+    """Return so many of the first events of each lane, in the order of their offsets."""
+    events = (event for lane, count in lanes.items() for event in lane.events[:count])
+    return sorted(events, key=attrgetter("offset"))
 
 
 class Progress:
@@ -117,6 +152,8 @@ class Progress:
         self._lanes: dict[str | int, Lane] = {}
         self._groups = {"", group}
         self._handled = set(handled)
+        batches = [Batch(offsets, Counter(), is_saved=True) for offsets in cursor.batches]
+        self._batch_of = {offset: batch for batch in batches for offset in batch.offsets}
         self._by_key = order == "key"
         self._one_lane = order == "partition"
 
@@ -132,7 +169,15 @@ class Progress:
         retrying = sum(failed.values()) + sum(
             rest.count for key, rest in self.parked.items() if key in failed
         )
-        return Cursor(self.position, tuple(offsets), self._number, dict(self.parked), retrying=retrying)
+        return Cursor(
+            self.position,
+            tuple(offsets),
+            self._number,
+            dict(self.parked),
+            retrying=retrying,
+            batches=tuple(sorted({lane.batch.offsets for lane in self._lanes.values() if lane.batch})),
+            waiting=sum(lane.waiting for lane in self.stuck.values()),
+        )
 
     # Events come in.
 
@@ -177,17 +222,38 @@ class Progress:
             lane.events.append(event)
             if not lane.busy:
                 self.release(lane)
+        if self._batch_of and (batch := self._batch_of.pop(event.offset, None)):
+            batch.lanes[lane] += 1
+            lane.batch, lane.alone = batch, batch.lanes[lane]
 
     # Events are handled.
 
     def take_batch(self, most: int) -> dict[Lane, int]:
-        """Take ready lanes for up to `most` events; return how many of its first events each one gives."""
+        """Take ready lanes for up to `most` events; return how many of its first events each one gives.
+
+        A `Batch` is taken as it is, and an event that may have a journal is taken alone.
+        """
+        if (kept := self.ready[0].batch) is not None:
+            self.ready = deque(lane for lane in self.ready if lane.batch is not kept)
+            return dict(kept.lanes)
         batch: dict[Lane, int] = {}
-        while most and self.ready and not self.ready[0].alone:
-            lane = self.ready.popleft()
-            batch[lane] = min(most, len(lane.events))
-            most -= batch[lane]
+        while most and self.ready and (count := self._count_new(self.ready[0], most)):
+            batch[self.ready.popleft()] = count
+            most -= count
         return batch or {self.ready.popleft(): 1}
+
+    def _count_new(self, lane: Lane, most: int) -> int:
+        """Return how many of the first events of a lane may join a new batch, up to `most`."""
+        count = 0 if lane.alone else min(most, len(lane.events))
+        begun = (at for at in range(count) if lane.events[at].offset in self.begun)
+        return next(begun, count) if self.begun else count
+
+    def keep_together(self, lanes: Mapping[Lane, int]) -> Batch:
+        """Make a `Batch` of what `take_batch` has returned."""
+        batch = Batch(tuple(event.offset for event in events_of(lanes)), Counter(lanes))
+        for lane, count in lanes.items():
+            lane.batch, lane.alone = batch, count
+        return batch
 
     def done(self, lane: Lane) -> None:
         """Note that the first event of a lane is done."""
@@ -198,7 +264,9 @@ class Progress:
             self.begun.discard(event.offset)
         if lane.alone:
             lane.alone -= 1
-            lane.failures, lane.after = 0, None
+            lane.failures, lane.after, lane.died, lane.waiting = 0, None, False, False
+            if lane.batch is not None and not lane.alone:
+                lane.batch = None
         if self.stuck:
             self.stuck.pop(lane.key, None)
 
@@ -220,7 +288,8 @@ class Progress:
     def park(self) -> None:
         """Make room: forget the events that wait behind stuck ones."""
         for key, lane in self.stuck.items():
-            waiting = lane.events[lane.staged + 1 :]
+            kept = lane.alone if lane.batch else lane.staged + 1
+            waiting = lane.events[kept:]
             if not waiting or isinstance(key, int) or len(key) > _MAX_PARKED_KEY:
                 continue
             if key in self.parked or len(self.parked) < _MAX_PARKED:
@@ -230,7 +299,7 @@ class Progress:
                 self.begun_below = max(self.begun_below, waiting[-1].offset + 1)
                 self.count -= len(waiting)
                 self._bytes -= sum(size_of(each.record) for each in waiting)
-                del lane.events[lane.staged + 1 :]
+                del lane.events[kept:]
 
     def resume_at(self) -> int | None:
         """Return the offset from which to read parked events again, or None if no key is ready for that."""

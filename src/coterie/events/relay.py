@@ -23,8 +23,10 @@ from ..kernel.commits import fitting, in_parts
 from ..kernel.partitions.groups import Ownership
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
+from ..ports.log import Bounds
 from ..ports.store import Commit, Entry, Put
 from .appending import MAX_APPEND_BYTES, chunks
+from .dead_letters import expendable_below
 from .events import NUMBER, encode, read_outgoing, with_header
 from .keys import Keys
 from .log_clock import LogClock
@@ -61,6 +63,7 @@ class Relay:
         self, runtime: Runtime, owner: Ownership, topic: Topic[Any], publisher: Publisher, log_clock: LogClock
     ) -> None:
         keys = Keys(runtime.app.name)
+        self._runtime = runtime
         self._topic = topic
         self._publisher = publisher
         self._store = runtime.ports.store
@@ -164,7 +167,9 @@ class Relay:
         oldest = (await log.read(*where, bounds.first, limit=1)).records if bounds.first < bounds.next else ()
         if oldest and oldest[0].time < self._clock.time() - retention_s:
             now = min(self._clock.time(), await self._log_clock.time(log))
-            if (offset := await find_time(log, *where, now - retention_s)) > bounds.first:
+            expired = Bounds(bounds.first, await find_time(log, *where, now - retention_s))
+            offset = await expendable_below(self._runtime, self._topic, self._owner.partition, expired)
+            if offset > bounds.first:
                 await log.trim(*where, offset)
 
 

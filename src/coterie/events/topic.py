@@ -274,8 +274,8 @@ class Topic(TopicDefinition[E]):
         """Like `subscribe`, for a handler that gets up to `most` events of a partition at once.
 
         A batch waits up to `within_s` to fill. If it fails, the handler gets each event alone, so that only
-        the bad one goes to the dead letters. Events may come again in a different batch: so only what the
-        handler does through its transaction happens once.
+        the bad one goes to the dead letters. But once the handler has had an effect outside of a
+        transaction, the batch stays as it is: it is retried, given up and replayed as a whole.
         """
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 

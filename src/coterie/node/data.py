@@ -338,7 +338,7 @@ class _Round:
                 continue
             if wanted is not None:
                 self._found.missing += 1
-                if self._puts and (self._puts[-1].kept_s > 0) != (wanted.kept_s > 0):
+                if self._puts and _kind(self._puts[-1]) != _kind(wanted):
                     await self._commit()  # A recorded step must not have the version of what it wrote.
                 self._puts.append(wanted)
                 self._bytes += len(wanted.value)
@@ -472,6 +472,11 @@ class _Round:
         if self._write and self._target.log is not None:
             end = (await self._target.log.bounds(*place.name)).next
             await self._target.log.trim(*place.name, end if before is None else before)
+
+
+def _kind(item: Item) -> tuple[str, bool]:
+    """Return the block that an entry belongs to, and whether it expires."""
+    return item.key.split("/", 2)[1], item.kept_s > 0
 
 
 async def _nothing() -> AsyncIterator[tuple[int, Stored]]:

@@ -22,7 +22,7 @@ from virtual import (
 from coterie import App, Retry, Transaction
 from coterie.ports.log import Record
 
-KINDS = ("transaction", "blind", "plain", "batch", "unordered")
+KINDS = ("transaction", "blind", "plain", "batch", "plain batch", "unordered")
 POISON = 4
 KEYS = 3
 
@@ -44,8 +44,8 @@ class Pipeline:
         self.first = app.topic("first", int, key=lambda number: str(number % KEYS), partitions=1)
         self.second = app.topic("second", int, key=lambda number: str(number % KEYS), partitions=1)
         options: Any = {"group": "forward", "retry": Retry(attempts=8, base_s=0.1, longest_s=0.5)}
-        if kind == "batch":
-            self.first.subscribe_many(most=4, **options)(self.batch)
+        if kind.endswith("batch"):
+            self.first.subscribe_many(most=4, **options)(self.batch if kind == "batch" else self.plain_batch)
         else:
             handler = self.plain if kind == "plain" else self.transaction
             self.first.subscribe(
@@ -74,6 +74,13 @@ class Pipeline:
         await self.work(fails=number == POISON)
         await self.total.update("all", lambda total: total + 1, default=0)
         await self.second.publish(number)
+        await self.work(fails=False)
+
+    async def plain_batch(self, numbers: Sequence[int]) -> None:
+        await self.work(fails=POISON in numbers)
+        for number in numbers:
+            await self.total.update("all", lambda total: total + 1, default=0)
+            await self.second.publish(number)
         await self.work(fails=False)
 
     async def work(self, *, fails: bool) -> None:

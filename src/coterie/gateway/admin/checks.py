@@ -34,6 +34,11 @@ class Check(NamedTuple):
     consequence: str
 
 
+_READS_ARE_FINAL = (
+    "What the code has read before its last effect is final: if it raises to wait until that changes, it "
+    "waits for ever. Let it check before it acts."
+)
+
 CHECKS: Mapping[str, Check] = {
     "engine_unreachable": Check(
         "critical", "engine", "coterie config TARGET",
@@ -136,9 +141,22 @@ CHECKS: Mapping[str, Check] = {
         "warning", "topics", "coterie topics dead-letters show TARGET {0}",
         "These events stay unhandled until you replay them. Other events are not held up.",
     ),
+    "actor_parked": Check(
+        "warning", "actors", "coterie actors resume-reminder TARGET {0} {1} {2}",
+        "It waits for you, and after an effect its actor refuses all calls. Correct the cause and resume it. "
+        "--restart repeats its effects, and cancel-reminder ends it.",
+    ),
+    "actor_waiting": Check(
+        "warning", "actors", "coterie actors reminders TARGET --failing {0}",
+        f"The actor handles nothing else meanwhile. {_READS_ARE_FINAL}",
+    ),
+    "handler_waiting": Check(
+        "warning", "topics", "coterie topics TARGET {0}",
+        f"Later events of the same key wait too. {_READS_ARE_FINAL}",
+    ),
     "reminders_failing": Check(
         "warning", "actors", "coterie actors reminders TARGET --failing",
-        "They are retried at least every five minutes, until they succeed or you cancel them.",
+        "They are retried, and parked when their attempts are used up. Outages do not count.",
     ),
     "hot_actor": Check(
         "warning", "actors", "coterie actors TARGET",

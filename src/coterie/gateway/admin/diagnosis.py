@@ -13,15 +13,18 @@ from ...edge.registry import EdgeRecord
 from ...events.facts import GroupFacts
 from ...kernel import PolicyEventKind
 from ...kernel.detection.health import DEATHS_S, RECENT_S, Health
+from ...kernel.executions import MANY_OUTAGES
 from ...kernel.members import MemberState
 from ...kernel.membership import Member
 from ...kernel.telemetry.logs import ErrorGroup, redact
 from ...ports import Durability
 from ...state.coordination.inspection import Queue, deadlocks
 from ...state.strong.two_phase import GlobalTransaction
+from ...work.actors.records import UNFINISHED
 from ...work.schedules.inspection import JobState
 from ...work.schedules.machine import MAX_PARKED
 from ...work.workflows.records import Head
+from .actors import ReminderSummary
 from .checks import CHECKS, Area, Urgency
 from .facts import NodeFacts
 from .indexes import IndexSummary
@@ -73,6 +76,8 @@ class Facts:
     locks: list[Queue] = field(default_factory=list)
     jobs: list[JobState] = field(default_factory=list)
     parked: list[Head] = field(default_factory=list)
+    reminders: list[ReminderSummary] = field(default_factory=list)
+    """Those that fail or are parked."""
     transactions: dict[str, GlobalTransaction] = field(default_factory=dict)
     indexes: list[IndexSummary] = field(default_factory=list)
     dead_letters: dict[str, list[tuple[str, str]]] = field(default_factory=dict)
@@ -275,12 +280,27 @@ def _topics(facts: Facts) -> Iterator[Finding]:
             trend = f", and its lag is {'growing' if growth > 0 else 'shrinking'}" if growth else ""
             behind = f"{counted(each.lag, 'event')} and {span(age_s)} behind"
             yield finding("lag", f"The group {each.group} is {behind} on {topic}{trend}", topic, each.group)
+        if waiting := sum(partition.waiting for partition in each.partitions):
+            summary = (
+                f"The group {each.group} has {counted(waiting, 'event')} of {topic} half handled, and waits"
+            )
+            yield finding("handler_waiting", f"{summary} for an outage to end", topic, each.group)
 
 
 def _actors(facts: Facts) -> Iterator[Finding]:
+    for each in facts.reminders:
+        what = "A message" if each.name == UNFINISHED else f"The reminder {each.name}"
+        what, subjects = f"{what} of {each.type}[{each.key}]", (each.type, each.key, each.name)
+        if each.parked:
+            parked = finding("actor_parked", f"{what} is parked: {each.error}", *subjects)
+            target = f"TARGET --tenant={quote(each.tenant)}" if each.tenant else "TARGET"
+            yield msgspec.structs.replace(parked, command=parked.command.replace("TARGET", target, 1))
+        elif each.name == UNFINISHED and each.outages >= MANY_OUTAGES:
+            yield finding("actor_waiting", f"{what} is half done, and waits for an outage to end", *subjects)
+    all_parked = facts.reminders and all(each.parked for each in facts.reminders)
     for member, node in facts.nodes.items():
         name, status = member.name, node.blocks.get("actors", {})
-        if failing := status.get("failing_reminders"):
+        if (failing := status.get("failing_reminders")) and not all_parked:
             yield finding("reminders_failing", f"{name} has {counted(failing, 'failing reminder')}", name)
         if hot := status.get("hot"):
             yield finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name)

@@ -25,6 +25,7 @@ from ...work.schedules import Job
 from ...work.schedules.inspection import job_states
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
+from .actors import reminders
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, Finding, diagnose
 from .edges import edges
 from .facts import FACTS
@@ -70,10 +71,14 @@ async def gather(runtime: Runtime) -> Facts:
         except (CoterieError, TimeoutError) as error:
             facts.unread[what] = getattr(error, "message", "the engine did not answer in time")
 
+    async def nodes_and_reminders() -> None:
+        await _nodes(runtime, facts)
+        await read("reminders", _reminders(runtime, facts))
+
     topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
     await asyncio.gather(
         *(_health(runtime, facts, member) for member in facts.members),
-        _nodes(runtime, facts),
+        nodes_and_reminders(),
         _replicas(runtime, facts),
         read("locks and jobs", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
@@ -89,6 +94,12 @@ async def _nodes(runtime: Runtime, facts: Facts) -> None:
         FACTS.ask_all(runtime, None, members=facts.members), errors(runtime, since_s=RECENT_S)
     )
     facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
+
+
+async def _reminders(runtime: Runtime, facts: Facts) -> None:
+    """Read the failing reminders. That takes a scan of all, so it is only done if a node knows of some."""
+    if any(node.blocks.get("actors", {}).get("failing_reminders") for node in facts.nodes.values()):
+        facts.reminders = await reminders(runtime, failing=True, limit=MAX_COUNTED)
 
 
 async def _replicas(runtime: Runtime, facts: Facts) -> None:

@@ -125,6 +125,14 @@ async def _chosen(letters: DeadLetters, ids: Collection[str], group: str) -> Asy
         yield letter
 
 
+async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield what `_chosen` does, and the other letters of each batch that has had an effect."""
+    named = {letter.execution async for letter in _chosen(letters, ids, group)} if ids else None
+    async for letter in _chosen(letters, (), group):
+        if named is None or letter.execution in named:
+            yield letter
+
+
 def _decoded(found: Letters) -> dict[str, object]:
     """Return letters for other programs: with ISO times, and the events as values instead of text."""
     letters = []
@@ -176,12 +184,15 @@ async def replay_dead_letters(
     group: _Group = "",
     all_: _All = False,
     external: bool = False,
+    restart: bool = False,
 ) -> int:
     """Deliver dead letters of TOPIC again, each only to the group that gave it up.
 
     The event keeps its id, and goes to the end of its partition. Repeating the command is safe.
+    The handler does not repeat the effects that it has had. If a batch has had any, all of it is replayed.
 
     Options:
+        --restart: Forget what the handler has done so far, so that it does all of it again.
         --external: Allow this on a topic that other programs read, too.
 
     Examples:
@@ -194,7 +205,9 @@ async def replay_dead_letters(
             hint="add --external if that is fine, or subscribe a handler to its dead_letters",
         )
     letters = await _to_resolve(runtime, name, ids, all_=all_)
-    return sum([await letters.replay(each) async for each in _chosen(letters, ids, group)])
+    return sum(
+        [await letters.replay(each, restart=restart) async for each in _with_batches(letters, ids, group)]
+    )
 
 
 @action(
@@ -213,7 +226,7 @@ async def drop_dead_letters(
         coterie topics dead-letters drop shop:app orders 3:17
     """
     letters = await _to_resolve(runtime, name, ids, all_=all_)
-    return sum([await letters.drop(each) async for each in _chosen(letters, ids, group)])
+    return sum([await letters.drop(each) async for each in _with_batches(letters, ids, group)])
 
 
 async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:

@@ -21,7 +21,7 @@ from .branches import follow_branches
 from .execution import Execution, Section
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
 from .once import once
-from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
+from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries
 from .records import Ask, RecordKind, digest_of
 from .replay import diverged
@@ -46,6 +46,7 @@ from .supervisor import SUSPECT, Again, Done, Failed, RetryPolicy, Supervisor
 
 __all__ = [
     "EFFECT",
+    "MANY_OUTAGES",
     "OUTAGES",
     "PLAIN",
     "SUSPECT",

@@ -9,12 +9,14 @@ from typing import TypeVar
 from ...errors import DeadlineExceeded, LeaseLost, Overloaded, Unavailable
 from ...ports.background import backoff_s
 
-__all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
+__all__ = ["MANY_OUTAGES", "OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
 
 T = TypeVar("T")
 
 OUTAGES = (DeadlineExceeded, Overloaded, Unavailable)
 """The errors that mean "no answer for now"."""
+MANY_OUTAGES = 20
+"""So many in a row take about a minute. Then the doctor reports work that has had an effect."""
 
 
 def is_outage(error: BaseException) -> bool:

@@ -107,6 +107,7 @@ class ActorBlock(Block):
             events=self.events,
             new_id=self.new_id,
         )
+        self.events.add((spec.name, "parked"), 0)  # From 0, so that an alert sees the first one.
         host, forward = (
             Host(resources, self.detector),
             partial(_forward, self._remotes[spec], runtime.bindings[ServiceBinding, spec.service]),

@@ -127,6 +127,7 @@ class Reminders:
             self._expect(entry, reminder)
         elif is_intent(entry):
             await self._wake(reminder)
+            self.failing.discard(entry.key)
         elif reminder.path in self._partition.unfinished:
             await self._defer(entry, reminder)
         else:

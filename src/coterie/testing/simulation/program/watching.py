@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 from ....engines.memory.store import MemoryStore
 from ....engines.memory.watches import MemoryWatch
-from ....events.checkpoints import PARKED
+from ....events.parked import BATCH, PARKED
 from ....kernel import Kind, Observer, Operation
 from ....kernel.executions import TRIES
 from ....kernel.names import unquoted
@@ -206,7 +206,7 @@ class Journal(MemoryWatch):
         for change in batch.changes:
             if change.value is None:
                 self._committed.discard(change.key)
-            elif change.key.endswith((f"/{TRIES}", f"/{PARKED}")):
+            elif change.key.rpartition("/")[2].startswith((TRIES, PARKED, BATCH)):
                 continue  # These are no steps, and are rewritten.
             elif change.key in self._committed:
                 execution, _, step = change.key[len(self.prefix) :].rpartition("/")
