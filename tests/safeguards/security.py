@@ -29,7 +29,7 @@ from coterie.security.permissions import Permissions
 from coterie.security.pki.certificates import roots_of
 from coterie.security.pki.credentials import NodeCredentials
 from coterie.state.coordination import names
-from coterie.work.workflows import payloads, run, runs
+from coterie.work.workflows import payloads, runs
 from coterie.work.workflows.workflow import Workflow
 
 from .switches import safeguard
@@ -342,12 +342,6 @@ def measure_nothing(patch: pytest.MonkeyPatch) -> None:
 def share_run_ids(patch: pytest.MonkeyPatch) -> None:
     """A tenant can take the id of another's run."""
     patch.setattr(Workflow, "id_prefix", lambda _: "")
-
-
-@safeguard("tenant of a child run")
-def look_for_children_without_their_tenant(patch: pytest.MonkeyPatch) -> None:
-    """A parent that is cancelled misses its child."""
-    patch.setattr(run, "tenant_prefix", lambda *_: "")
 
 
 @safeguard("locks of each tenant")

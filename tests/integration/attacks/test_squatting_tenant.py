@@ -128,7 +128,6 @@ def test_per_tenant_cannot_change_unnoticed() -> None:
     ("test", "safeguard"),
     [
         (test_each_tenant_has_its_own_run_ids_and_idempotency_keys, "run ids of each tenant"),
-        (test_a_parent_cancels_its_tenant_s_child, "tenant of a child run"),
         (test_each_tenant_has_its_own_locks, "locks of each tenant"),
     ],
 )

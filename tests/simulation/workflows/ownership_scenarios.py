@@ -93,7 +93,7 @@ class Program:
         return await step(self.run, "sleeps_long")
 
     async def sleeps_long(self) -> None:
-        await self.naps(200.0)
+        await self.naps(250.0)
 
     def counting_conflicts(self, ports: Ports) -> Ports:
         program = self
@@ -259,8 +259,8 @@ async def deployments_do_not_park_a_run_that_waits_for_its_child(
     world: World, program: Program, show: Show
 ) -> None:
     run = await program.run.start("patient_parent")
-    for _ in range(22):
-        await asyncio.sleep(6)
+    for _ in range(43):  # The start of the child counts as progress once.
+        await asyncio.sleep(4)
         world.signal("node-0")
         await world.wait("node-0")
         world.restart("node-0")

@@ -9,7 +9,7 @@ from typing import Any, assert_type
 from uuid import uuid4
 
 import pytest
-from virtual import deploy, on_cluster, until
+from virtual import FaultyCluster, deploy, on_cluster, until, virtual
 
 from coterie import App, Cancelled, Parked, Transaction, first, gather, now, sleep, step, wait_for
 from coterie.testing import Cluster
@@ -111,6 +111,22 @@ async def test_a_wait_that_loses_leaves_its_signal() -> None:
     await run.signal(no, "never")
     await run.signal(yes, 1)
     assert await run.result() == [[0, 1], [1, "never"], [2, None]]
+
+
+@app.workflow
+async def photo_finish() -> list[int | None]:
+    winner, _ = await first(step(do, "quick"), wait_for(yes))
+    return [winner, await wait_for(yes, timeout_s=0)]
+
+
+@virtual
+async def test_a_signal_that_comes_while_the_winner_commits_is_not_lost() -> None:
+    async with FaultyCluster(app) as cluster:
+        cluster.once("/log/", ("slow", 5))
+        run = await photo_finish.start()
+        await asyncio.sleep(0.5)
+        await run.signal(yes, 7)
+        assert await run.result() == [0, 7]
 
 
 async def typed() -> None:
