@@ -200,7 +200,7 @@ async def buy(http: httpx.AsyncClient, nodes: list[ShopNode], order: dict[str, A
         if status == 409 and reply.json().get("code") == "SoldOut":
             ledger.sold_out.add(order["id"])
             break
-        if status not in {0, 409, 429, 503, 504}:
+        if status not in {0, 409, 429, 502, 503, 504}:
             raise SystemExit(f"an unexpected answer to {order}: {status} {reply.text}")
         ledger.failed_attempts += 1
         choice += 1

@@ -129,7 +129,7 @@ class Gateway:
         return self._monotonic() - self._polls[0] < 2 * _MAX_POLL_S
 
     def cancel_all(self) -> None:
-        """Cancel the requests that are being answered; their clients get a 503."""
+        """Cancel the requests that are being answered; their clients get a 502."""
         self.topics.end()
         if self._console is not None:
             self._console.close()

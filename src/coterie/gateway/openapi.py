@@ -26,7 +26,8 @@ _STATUSES: dict[int, str] = {
     422: "The idempotency key was used with other arguments.",
     429: "A rate is used up; `Retry-After` says for how long.",
     500: "The service failed with an error that it does not declare.",
-    503: "The node cannot answer now, or not for sure.",
+    502: "The node has no answer. The call may have had its effect.",
+    503: "The node cannot answer now. The call has had no effect.",
     504: "The deadline is over. The call may have had its effect.",
 }
 

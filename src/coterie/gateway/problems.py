@@ -149,6 +149,8 @@ def problem_of(error: BaseException, declared: DeclaredErrors) -> tuple[Problem,
 
 def coterie_problem(error: CoterieError, status: int) -> tuple[Problem, Headers]:
     """Return what a client is told of an error of Coterie, and headers for the response."""
+    if status == 503 and error.outcome is Outcome.UNKNOWN:  # After a 503, a proxy may repeat the request.
+        status = 502
     return _problem(error, status, error.code), _retry_after(error) if status in {429, 503} else []
 
 

@@ -127,7 +127,7 @@ class HttpServer:
         return self.gateway.running
 
     async def close(self) -> None:
-        """Stop at once: cancel the requests under way and answer them with 503. Idempotent."""
+        """Stop at once: cancel the requests under way and answer them with 502. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -143,7 +143,7 @@ class HttpServer:
         self.gateway.cancel_all()
         tasks = tuple(self._shared.tasks)
         if tasks:
-            # Wait for the 503s, but not for a service that ignores its cancellation.
+            # Wait for those answers, but not for a service that ignores its cancellation.
             await asyncio.wait(tasks, timeout=_TICK_S)
         for connection in self._connections():
             connection.close_idle()

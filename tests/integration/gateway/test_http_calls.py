@@ -99,7 +99,7 @@ async def test_json_that_no_peer_could_take_is_refused(client: httpx.AsyncClient
 @pytest.mark.parametrize(
     ("how", "status", "code", "outcome"),
     [
-        ("unavailable", 503, "unavailable", "unknown"),
+        ("unavailable", 502, "unavailable", "unknown"),
         ("overloaded", 503, "overloaded", "not_applied"),
         ("not_found", 404, "not_found", "not_applied"),
         ("conflict", 409, "conflict", "not_applied"),

@@ -75,7 +75,7 @@ async def test_drain_gives_up_in_time_and_says_so(server: HttpServer, backend: S
     assert await server.drain(0.05) == 1
     await server.close()
     status, headers, body = await raw.reply()
-    assert (status, headers["connection"]) == (503, "close")
+    assert (status, headers["connection"]) == (502, "close")
     problem = json.loads(body)
     assert (problem["code"], problem["outcome"]) == ("unavailable", "unknown")
     assert backend.shop.cancelled.is_set()
@@ -93,7 +93,7 @@ async def test_hurry_ends_a_drain(server: HttpServer, backend: SampleBackend) ->
     await eventually(lambda: server._shared.draining)
     await server.close()
     await draining
-    assert (await held.reply())[0] == 503
+    assert (await held.reply())[0] == 502
     assert b'{"$error":{' in await streaming.rest()
     for raw in (held, streaming):
         await raw.close()

@@ -38,7 +38,7 @@ class Clients:
         with suppress(httpx.TransportError):
             url = f"http://{self._lab.network.address(node)}/Ledger/{method}"
             answer = await self._http.post(url, json={"actor_key": key, **arguments})
-            assert answer.status_code in {200, 503, 504}, answer.text
+            assert answer.status_code in {200, 502, 503, 504}, answer.text
             if answer.is_success:
                 return answer.json()
         return await asyncio.sleep(0.1)

@@ -109,7 +109,7 @@ async def test_a_second_signal_hurries(start_node: StartNode, tmp_path: Path) ->
         reply = await request
     assert node.events[-1]["unfinished"] == 1
     # It is told that nobody knows whether it happened.
-    assert (reply.status_code, reply.json()["outcome"]) == (503, "unknown")
+    assert (reply.status_code, reply.json()["outcome"]) == (502, "unknown")
 
 
 async def test_what_does_not_end_is_cut_off_after_the_drain(start_node: StartNode, tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ async def test_what_does_not_end_is_cut_off_after_the_drain(start_node: StartNod
         await asyncio.to_thread(eventually, lambda: traces(tmp_path) == ["held"], "the call came in")
         node.signal(signal.SIGTERM)
         assert await asyncio.to_thread(node.wait) == 0
-        assert (await request).status_code == 503
+        assert (await request).status_code == 502
     assert node.events[-1]["unfinished"] == 1
 
 

@@ -30,7 +30,7 @@ def count(node: dict[str, Any], key: str) -> int:
     """Count on, again and again while the engine has no leader; what failed may have been counted."""
     for _ in range(200):
         answer = httpx.post(f"{node['http']}/Work/count", json={"key": key}, timeout=None, verify=False)
-        if answer.status_code != 503:
+        if answer.status_code not in {502, 503}:
             break
         time.sleep(0.05)
     return int(answer.raise_for_status().json())

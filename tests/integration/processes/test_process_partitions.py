@@ -59,7 +59,7 @@ class Users:
             self.tokens[session] = response.headers["coterie-seen"]
         self.counts[method if response.is_success else response.json()["code"]] += 1
         if not response.is_success:
-            assert response.status_code in {503, 504}, response.text
+            assert response.status_code in {502, 503, 504}, response.text
             raise Unavailable(response.text, outcome=Outcome(response.json()["outcome"]))
         return response.json()
 

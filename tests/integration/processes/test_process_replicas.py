@@ -59,7 +59,7 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
         assert call("a", "add", items=["apple"]).json() == ["apple"]
         restart("a")
         assert call("a", "add", items=[]).json() == ["apple"]
-        assert call("a", "restock").status_code == 503
+        assert call("a", "restock").status_code in {502, 503}
         assert "." in call("a", "review").headers["coterie-seen"]  # Events drop unsigned tokens.
         call("b", "add", items=["pear"]).raise_for_status()
         eventually(lambda: all(call(n, "add", items=[]).json() == ["apple", "pear"] for n in "ab"), "a merge")

@@ -78,7 +78,7 @@ async def test_a_key_has_one_effect_and_the_first_reply() -> None:
         reused = await charge(client, "bob", "order-1")
         assert (reused.status_code, reused.json()["code"]) == (422, "key_reused")
         assert (await charge(client, "bob", "order-2")).json() == 2
-        assert (await charge(client, "broken", "order-3")).status_code == 503
+        assert (await charge(client, "broken", "order-3")).status_code == 502
         assert (await charge(client, "broken", "order-3")).json() == 4, "a failure is no reply"
 
 
