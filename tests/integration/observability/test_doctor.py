@@ -17,7 +17,7 @@ import click
 import msgspec
 import pytest
 
-from coterie import App, CoterieError, Outcome, Policy, Retry, Unavailable
+from coterie import App, CoterieError, JobPolicy, Outcome, Policy, Retry, Unavailable
 from coterie.calls.resilience import BreakerConfig, QueueConfig, RetryBudgetConfig
 from coterie.cli.main import _cli
 from coterie.gateway.admin.checks import CHECKS
@@ -204,7 +204,7 @@ async def test_work_that_has_stopped(caplog: pytest.LogCaptureFixture) -> None:
     async def checkout() -> None:
         raise ZeroDivisionError
 
-    @app.every(0.2)
+    @app.every(0.2, policy=JobPolicy(tries=1))
     async def report() -> None:
         if not go.is_set():
             raise OSError("no paper")
@@ -265,7 +265,7 @@ async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest
         raise ValueError(secret.reveal())
 
     orders.subscribe(group="g", retry=Retry(attempts=1))(leak)
-    app.every(0.1)(leak)
+    app.every(0.1, policy=JobPolicy(tries=1))(leak)
     flow = app.workflow(leak)
     async with Clinic(app) as clinic:
         await orders.publish(1)

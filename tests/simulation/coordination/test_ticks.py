@@ -232,3 +232,12 @@ def test_nonsense_is_refused() -> None:
     app.cron("@daily")(tidy)
     with pytest.raises(InvalidConfiguration, match="scheduled function 'tidy' twice"):
         app.every(5)(tidy)
+
+
+@virtual
+async def test_the_ticks_that_a_long_run_has_skipped_do_not_push_its_failure_out_of_the_history() -> None:
+    app = App("ticking")
+    job = app.every(0.25)(raises)
+    async with FaultyCluster(app):
+        await asyncio.sleep(100)
+        assert "failed" in [run.status for run in await job.history()]

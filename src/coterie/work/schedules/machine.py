@@ -344,8 +344,9 @@ def replaced(record: ScheduleRecord, old: Run, new: Run) -> ScheduleRecord:
 
 
 def _advanced(record: ScheduleRecord, tick: float, runs: list[Run]) -> ScheduleRecord:
-    """Return the record once all up to `tick` is decided. It forgets old runs, unless they are not over."""
+    """Return the record once all up to `tick` is decided. It forgets old runs that are over."""
     keep = _KEEP_STORED if record.definition else _KEEP
     open_ = (RunStatus.RUNNING, RunStatus.PARKED, RunStatus.WAITING)
-    kept = [run for run in runs[:-keep] if run.status in open_]
+    last = max(runs, key=lambda run: run.ended)  # All that were skipped during a long run must not hide it.
+    kept = [run for run in runs[:-keep] if run.status in open_ or (run is last and run.ended)]
     return msgspec.structs.replace(record, tick=tick, runs=(*kept, *runs[-keep:]), requested=msgspec.UNSET)
