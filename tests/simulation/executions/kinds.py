@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Struct
@@ -119,10 +120,11 @@ def tick(stage: Stage) -> Runner:
     return run
 
 
-def handler(stage: Stage) -> Runner:
+def handler(stage: Stage, *, ordered: bool = True) -> Runner:
     orders = stage.app.topic("orders", str, key=str, partitions=1)
 
-    @orders.subscribe(group="host", concurrency=1000)
+    # Without an order, a node that does not own the partition helps with what exceeds the concurrency.
+    @orders.subscribe(group="host", ordered=ordered, concurrency=1000 if ordered else 32)
     async def handle(name: str) -> None:
         await stage.run(name)
 
@@ -219,6 +221,7 @@ KINDS: dict[str, Callable[[Stage], Runner]] = {
     "call": call,
     "tick": tick,
     "handler": handler,
+    "unordered": partial(handler, ordered=False),
     "step": workflow_step,
     "message": message,
     "reminder": reminder,

@@ -243,9 +243,11 @@ def main() -> int:
         if bad := failures(findings):
             failed.append((case, min(bad, key=lambda each: len(each.trial.story))))
             print(f"seed {case.seed}, {case.kind}:", dict(Counter(each.verdict for each in bad)), flush=True)
-        if (total := sum(row.total() for row in tally.values())) >= options.interruptions:
+        total = sum(row.total() for row in tally.values())
+        if total >= options.interruptions or programs % 50 == 0:
             rate = total / time.process_time()
-            print(f"{total} interrupted runs of {programs} programs, {rate:.0f} in a second of CPU")
+            print(f"{total} interrupted runs of {programs} programs, {rate:.0f} a CPU second", flush=True)
+        if total >= options.interruptions:
             break
     for kind, row in tally.items():
         print(f"{kind:9}", ", ".join(f"{number} {verdict}" for verdict, number in row.most_common()))
