@@ -219,7 +219,7 @@ def report(case: Case, finding: Finding, *, tries: int = 40) -> str:
         f"{finding.verdict}: as a {case.kind} on {case.layout}, with the seed {case.seed}",
         f"{case.program}",
         f"Faults: {', then '.join(map(str, finding.trial.met)) or 'none'}",
-        *finding.trial.story[:200],
+        *finding.trial.story[-200:],
         f"It has left {finding.data}, and charged {sorted(finding.trial.charged)}.",
         f"Again, in tests/: python -m simulation.executions.sweep --first {case.seed} --interruptions 1",
     ))  # fmt: skip
