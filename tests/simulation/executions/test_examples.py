@@ -105,3 +105,8 @@ async def test_a_branch_that_outlives_an_error_acts_at_most_once(pause_s: float,
         await asyncio.sleep(5)
         assert not replies
         assert await payments.get("ada") == paid
+
+
+def test_an_error_on_its_way_out_of_a_nested_gather_is_no_divergence() -> None:
+    nested = Gather((Gather((PUT_A,), (PUT_B,)),), (COUNT,))
+    check(Case(Program((nested, PUT_A)), "step"), "outage", "outage")

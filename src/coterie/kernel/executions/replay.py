@@ -26,6 +26,8 @@ _PATIENCE_S = 600.0
 """How long a replay waits for a branch that is busy elsewhere. It may be waiting for one that waits here."""
 _PARENT_PATIENCE_S = 10.0
 """The same for a branch whose tasks all wait here. Most likely it is waiting for them."""
+_ERROR_PATIENCE_S = 1.0
+"""The same before it diverges. An error of the record's branch may be on its way up, to end the attempt."""
 _TURNS = 4
 """How many turns of the event loop the code gets to start or to join tasks, before the next record."""
 
@@ -102,11 +104,14 @@ class Replay:
                 (taker or takers[0]).answer.set_result(record)
                 break
             busy = any(not each.children and each not in waiting for each in self._branches.running.values())
-            if not may_come and not (patient and busy):
-                if record.kind is not RecordKind.READ or record.name.startswith(REPLY_TO):
-                    return False
+            if may_come or (patient and busy):
+                await wait_at_most(self._changed, _PATIENCE_S if busy else _PARENT_PATIENCE_S)
+            elif record.kind is RecordKind.READ and not record.name.startswith(REPLY_TO):
                 break  # The code has no need for this read, perhaps because it has a cache.
-            await wait_at_most(self._changed, _PATIENCE_S if busy else _PARENT_PATIENCE_S)
+            elif patient and self._branches.root.created:
+                await wait_at_most(self._changed, _ERROR_PATIENCE_S)
+            else:
+                return False
             patient = self._changed.is_set() or not waiters  # If nobody waits, the code is merely slow.
         self.unmatched.popleft()
         return True
