@@ -403,7 +403,7 @@ class Intent(RecordedStep):
             else:
                 self._intent.answer = self.new_key().encode()
                 await step.commit_as((self._intent,), Commit(), self._store)
-        self.ask = Ask(REPLY_TO + self.key, b"", self.ask.keys)
+        self.ask: Ask = Ask(REPLY_TO + self.key, b"", self.ask.keys)
         return await super().__aenter__()
 
     async def __aexit__(
