@@ -59,6 +59,7 @@ def test_a_caller_is_not_told_that_a_lock_was_lost(kind: str) -> None:
     [
         pytest.param((PUT_A, PUT_B), ["lost"], id="a lost answer"),
         pytest.param((PUT_A, PUT_B), ["outage", "outage"], id="a replay that fails early"),
+        pytest.param((DEPOSIT, PUT_B), ["lost", "outage"], id="a call that is sent again"),
         pytest.param((Gather((PUT_A, PUT_A), (GET_B,)),), ["outage"], id="a branch that goes on"),
     ],
 )
@@ -110,3 +111,7 @@ async def test_a_branch_that_outlives_an_error_acts_at_most_once(pause_s: float,
 def test_an_error_on_its_way_out_of_a_nested_gather_is_no_divergence() -> None:
     nested = Gather((Gather((PUT_A,), (PUT_B,)),), (COUNT,))
     check(Case(Program((nested, PUT_A)), "step"), "outage", "outage")
+
+
+def test_a_stalled_attempt_that_asks_for_the_lock_is_no_other_holder() -> None:
+    check(Case(Program((Locked((PUT_A, DEPOSIT, PUT_B)),)), "reminder", layout="two nodes"), "stall", "stall")

@@ -18,7 +18,7 @@ Read the modules in this order. `docs/kernel.md` numbers the rules that they ref
 """
 
 from .branches import follow_branches
-from .execution import Execution, Section
+from .execution import Execution, Section, ownership_lost
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
 from .once import once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
@@ -83,6 +83,7 @@ __all__ = [
     "is_panic",
     "once",
     "outage_pause_s",
+    "ownership_lost",
     "patiently",
     "read_record",
     "recorded",

@@ -10,6 +10,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 
 import msgspec
 
@@ -25,7 +26,7 @@ from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, Check, Commit, Put, Store, version_of
 from .lease import Lease
 from .lock_machine import Granted, Mode, Queued, Removed, Request, Waiting, apply_batch, decide, read_request
-from .sections import break_section, end_section
+from .sections import break_section, end_section, send_request
 
 __all__ = ["QueueSpec", "Queues", "held"]
 
@@ -214,7 +215,7 @@ class Queues:
                 return await node_lease.commit(key, Commit(puts, (), (Check(tail, ABSENT),))), True
             except Conflict:
                 pass
-        return await node_lease.commit(key, Commit(puts, (), unchanged)), False
+        return await send_request(Commit(puts, (), unchanged), partial(node_lease.commit, key)), False
 
     async def _wait_granted(self, spec: QueueSpec, id_: str) -> Granted:
         """Return when the request holds the lock; raise `LeaseLost` if it is not in the queue any more."""

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from ...errors import DeadlineExceeded, LeaseLost
-from ...kernel.executions import Ask, Execution, RecordedStep, Section
+from ...errors import Conflict, DeadlineExceeded, LeaseLost, Unavailable
+from ...kernel.commits import joined
+from ...kernel.executions import Ask, Execution, RecordedStep, Section, ownership_lost, recording
 from ...ports.store import Commit
 from .lease import Lease
 
-__all__ = ["begin_section", "break_section", "end_section"]
+__all__ = ["begin_section", "break_section", "end_section", "send_request"]
 
 
 async def begin_section(
@@ -36,6 +37,23 @@ async def begin_section(
     return lease
 
 
+async def send_request(commit: Commit, send: Callable[[Commit], Awaitable[int]]) -> int:
+    """Enter a lock's queue, but only while the attempt lasts. Later it would overwrite the next's mark."""
+    if (execution := recording()) is None:
+        return await send(commit)
+    conditions, journal = execution.pages.conditions(), execution.pages.journal
+    try:
+        return await send(joined(commit, conditions))
+    except Conflict as refusal:
+        if (lost := await ownership_lost(journal.store, conditions)) is not None:
+            raise lost from refusal
+        raise
+    except Unavailable:  # It may still arrive, so the conditions have to change.
+        execution.has_written = True
+        journal.on_doubt()
+        raise
+
+
 def break_section(section: tuple[Execution, Section] | None, error: LeaseLost) -> None:
     """End the attempt that a section belongs to, because its lock was lost."""
     if section is not None:
@@ -54,7 +72,7 @@ async def end_section(lease: Lease, *, well: bool) -> None:
                 await step.commit(Commit(), execution.pages.journal.store.commit)
             elif step.record is None:
                 await step.saw(b"")
-    # The journal may end within the section if there was an effect, or if a task of the section goes on.
-    may_be_recorded = execution.has_effects or execution.has_written or section.branch.children > 0
+    # The journal may end within the section if it has any page, or if a task of the section goes on.
+    may_be_recorded = bool(execution.pages.keys) or section.branch.children > 0
     if section.is_intact and (well or not may_be_recorded):
         lease.mark = b""
