@@ -208,6 +208,8 @@ def failures(findings: Iterable[Finding]) -> list[Finding]:
 
 def report(case: Case, finding: Finding, *, tries: int = 40) -> str:
     """Describe the smallest program with the same verdict that so many further sweeps can find."""
+    command = f"python -m simulation.executions.sweep --first {case.seed} --interruptions 1"
+    again = [f"Again, in tests/: {command}"] if case == Case.of(case.seed) else []
     candidates = simpler(case.program)
     while tries and (program := next(candidates, None)) is not None:
         tries -= 1
@@ -216,12 +218,12 @@ def report(case: Case, finding: Finding, *, tries: int = 40) -> str:
             case, finding = smaller, min(same, key=lambda each: len(each.trial.story))
             candidates = simpler(program)
     return "\n".join((
-        f"{finding.verdict}: as a {case.kind} on {case.layout}, with the seed {case.seed}",
+        f"{finding.verdict}: the kind {case.kind!r} on {case.layout}, with the seed {case.seed}",
         f"{case.program}",
         f"Faults: {', then '.join(map(str, finding.trial.met)) or 'none'}",
         *finding.trial.story[-200:],
         f"It has left {finding.data}, and charged {sorted(finding.trial.charged)}.",
-        f"Again, in tests/: python -m simulation.executions.sweep --first {case.seed} --interruptions 1",
+        *again,
     ))  # fmt: skip
 
 
