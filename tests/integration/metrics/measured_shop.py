@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from coterie import App, CoterieError, Retry, Transaction
+from coterie import Actor, App, CoterieError, Retry, Transaction
 from coterie.calls.resilience import QueueConfig
 from coterie.node import Node, NodeConfig
 
@@ -16,6 +16,12 @@ app = App("shop")
 stock = app.map("stock", int)
 orders = app.topic("orders", int, key=str, partitions=1)
 mails = app.queue("mails", concurrency=4)
+
+
+@app.actor
+class Cart(Actor[int]):
+    async def total(self) -> int:
+        return self.state
 
 
 @app.error

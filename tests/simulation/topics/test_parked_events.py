@@ -15,6 +15,7 @@ from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
 from coterie import Actor, Retry, Transaction, Unavailable
 from coterie.engines.memory.engine import MemoryEngine
+from coterie.errors import CorruptData
 from coterie.gateway.admin.doctor import doctor
 from coterie.gateway.admin.topics import dead_letters, drop_dead_letters, replay_dead_letters
 from coterie.node import NodeConfig
@@ -242,6 +243,26 @@ async def test_an_event_that_kills_only_assistants_is_parked() -> None:
             await cluster.replace(await dying.get())
         await until(lambda: letters)
     assert (values(letters), dying.empty()) == ([1], True)
+
+
+@virtual
+async def test_a_batch_whose_journal_cannot_be_read_is_not_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Tally(batches=True) as c:
+        c.broken[1], scan = Unavailable("not now"), c.store.scan
+        await c.numbers.publish_many(range(2))
+        await asyncio.sleep(2)
+        c.broken.clear()
+
+        async def unreadable(prefix: str, **options: Any) -> Any:
+            if prefix.endswith(f"/{1:016}/"):
+                raise CorruptData("its key is missing")
+            return await scan(prefix, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(c.store, "scan", unreadable)
+            await asyncio.sleep(10)
+        await until(lambda: 1 in c.finished)
+        assert await c.counted() == [1] * 6
 
 
 @virtual

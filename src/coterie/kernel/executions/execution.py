@@ -203,7 +203,7 @@ class Execution:
     @property
     def has_effects(self) -> bool:
         """Whether any attempt may have had an effect. Ask after `end` or `trim`."""
-        return self.in_doubt or self.pages.have_effects
+        return self.in_doubt or not self._loaded or self.pages.have_effects
 
     # For steps.
 
