@@ -13,6 +13,7 @@ from ..kernel import Runtime
 from ..kernel.clock import ClusterClock
 from ..kernel.membership import MembershipBlock
 from ..kernel.questions import Question
+from ..kernel.timers import timer_key
 from ..ports.background import Background
 from ..ports.log import Record
 from ..ports.store import Put
@@ -74,9 +75,8 @@ class Outbox:
         # The events of one commit are ordered by their keys, so these must rise even if the clock does not.
         stamp_us = self._stamp_us = max(self._stamp_us + 1, int(ports.clock.time() * 1e6))
         if due is not None:
-            return Put(
-                f"{self._keys.later(self._topic, partition)}{due:017.6f}/{stamp_us:016}-{unique}", value
-            )
+            later = self._keys.later(self._topic, partition)
+            return Put(timer_key(later, due, f"{stamp_us:016}-{unique}"), value)
         self._admit(partition, len(value))
         return Put(f"{self._keys.outbox(self._topic, partition)}{stamp_us / 1e6:017.6f}/{unique}", value)
 

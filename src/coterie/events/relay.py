@@ -21,6 +21,7 @@ from ..kernel import Runtime
 from ..kernel.clock import ClusterClock
 from ..kernel.commits import fitting, in_parts
 from ..kernel.partitions.groups import Ownership
+from ..kernel.timers import Timers
 from ..ports.background import wait_at_most
 from ..ports.codec import record_decoder
 from ..ports.log import Bounds
@@ -72,7 +73,7 @@ class Relay:
         self._log_clock = log_clock
         self._owner = owner
         self._outbox = keys.outbox(topic.name, owner.partition)
-        self._later = keys.later(topic.name, owner.partition)
+        self._later = Timers(self._store, self._cluster_clock, keys.later(topic.name, owner.partition))
         self._relay = keys.relay(topic.name, owner.partition)
         self._most = fitting(self._store, reserve=2)
         """How many events are moved at once. The next commit deletes them, beside its plan and its check."""
@@ -105,7 +106,7 @@ class Relay:
             plan = _Plan(plan.next)
         while True:
             self._told.clear()
-            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._due())
+            waiting, (due, next_due) = await asyncio.gather(self._waiting(), self._later.due(self._most))
             for part in chunks(waiting + due, lambda each: len(each.value), MAX_APPEND_BYTES, self._most):
                 plan = await self._next_plan(plan, part)
                 await self._append(plan, part)
@@ -115,7 +116,7 @@ class Relay:
                 self._trim_at = now + min(_TRIM_S, self._topic.retention_s)
                 await self._trim()
             due_in_s = next_due - self._cluster_clock.time()
-            await wait_at_most(self._told, min(_TRIM_S, due_in_s, self._trim_at - now))
+            await wait_at_most(self._told, min(_TRIM_S, max(0.0, due_in_s), self._trim_at - now))
 
     async def _next_plan(self, appended: _Plan, entries: Sequence[Entry]) -> _Plan:
         """Number `entries`, and delete the events of the last plan from the outbox."""
@@ -135,19 +136,6 @@ class Relay:
             entries += [each for each in page.entries if each.version <= newest]
             self._told.set()
         return sorted(entries, key=_order)
-
-    async def _due(self) -> tuple[list[Entry], float]:
-        """Return the first delayed events that are due, and when the next one is."""
-        page = await self._store.scan(self._later, limit=1)
-        if not page.entries:
-            return [], math.inf
-        now = await self._cluster_clock.now()
-        if page.more and _due_at(page.entries[0]) <= now:
-            page = await self._store.scan(self._later, limit=self._most)
-        for count, entry in enumerate(page.entries):
-            if _due_at(entry) > now:
-                return list(page.entries[:count]), _due_at(entry)
-        return list(page.entries), now if page.more else math.inf
 
     async def _append(self, plan: _Plan, entries: Sequence[Entry]) -> None:
         numbers = {key: plan.first + place for place, key in enumerate(plan.keys)}
@@ -175,10 +163,6 @@ class Relay:
 
 def _order(entry: Entry) -> tuple[int, str]:
     return entry.version, entry.key
-
-
-def _due_at(entry: Entry) -> float:
-    return float(entry.key.rsplit("/", 2)[1])
 
 
 async def sweep(runtime: Runtime, keys: Keys, outboxes: Mapping[str, Outbox]) -> NoReturn:

@@ -21,6 +21,7 @@ from functools import partial
 from ...errors import Conflict, Outcome, Unavailable
 from ...kernel import Attempts
 from ...kernel.clock import ClusterClock
+from ...kernel.timers import Timers, timer_key
 from ...ports.store import Entry, Put, Store
 from .batches import concurrently, in_batches, read_many
 from .deadlines import deadline_of, with_deadline
@@ -54,7 +55,7 @@ class Expiry:
         self._name = name
         self._indexes = indexes
         self._entries = entries_prefix(upkeep.runtime.app.name, name)
-        self._timers = f"{derived_prefix(upkeep.runtime.app.name, name)}expiry/"
+        self._timers = Timers(store, self._clock, f"{derived_prefix(upkeep.runtime.app.name, name)}expiry/")
         self._polls_left = 0
 
     async def add_timer(self, stored: str, ttl_s: float, draft: Draft) -> None:
@@ -71,12 +72,13 @@ class Expiry:
         return await self._clock.now() * 1000
 
     def _timer(self, stored: str, start_ms: int, width_ms: int) -> Put:
-        return pointer(f"{self._timers}{start_ms:015}+{width_ms}", stored.removeprefix(self._entries))
+        key = timer_key(self._timers.prefix, start_ms / 1000, str(width_ms))
+        return pointer(key, stored.removeprefix(self._entries))
 
     def _window(self, timer: Entry) -> range:
         """Return the deadlines that a timer stands for."""
-        start, width = map(int, timer.key.removeprefix(self._timers).partition("|")[0].split("+"))
-        return range(start, start + width)
+        start_s, subject = self._timers.read(timer.key)
+        return range(start := round(start_s * 1000), start + int(subject.partition("|")[0]))
 
     async def remaining_s(self, entry: Entry | None) -> float:
         """Return how long an entry has left to live. It has expired if that is 0 or less."""
@@ -135,7 +137,7 @@ class Expiry:
 
     async def probe(self) -> None:
         """Start sweeping if the map has timers."""
-        if (await self._store.scan(self._timers, limit=1)).entries:
+        if (await self._store.scan(self._timers.prefix, limit=1)).entries:
             self.start_sweeping()
 
     async def _sweep(self) -> None:
@@ -144,18 +146,17 @@ class Expiry:
         while self._polls_left:
             await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))
             began = ports.clock.monotonic()
-            first = (await self._store.scan(self._timers, limit=1)).entries
+            due = await self._timers.due(_PAGE)
+            has_timers = bool(due.entries) or due.next_at < math.inf
             # Some engines list every key for a scan. Do not keep them busy.
             pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))
-            if first and self._window(first[0]).start <= await self._now_ms() and self._clock.agreed:
-                while await self._sweep_page():
-                    pass
-            self._polls_left = _IDLE_POLLS if first else self._polls_left - 1
+            while self._clock.agreed and await self._fire_most(due.entries) and due.more:
+                due = await self._timers.due(_PAGE, first=_PAGE)
+            self._polls_left = _IDLE_POLLS if has_timers else self._polls_left - 1
 
-    async def _sweep_page(self) -> bool:
-        """Handle the earliest timers; return whether more may be due."""
-        page, now = await self._store.scan(self._timers, limit=_PAGE), await self._now_ms()
-        due = [timer for timer in page.entries if self._window(timer).start <= now]
+    async def _fire_most(self, due: Sequence[Entry]) -> bool:
+        """Fire timers; return whether that has worked for most of them."""
+        now = self._clock.time() * 1000
 
         async def fire(at: int) -> bool:
             with suppress(Conflict):  # Probably another process is sweeping. Leave the work to it.
@@ -164,7 +165,7 @@ class Expiry:
             return False
 
         fired = await concurrently(fire, range(0, len(due), 4 * _BATCH))
-        return 2 * sum(fired) > len(fired) and page.more and len(due) == len(page.entries)
+        return 2 * sum(fired) > len(fired)
 
     async def _fire(self, now_ms: float, timers: Sequence[Entry]) -> None:
         expired, exact = dict[str, Entry](), list[Put]()

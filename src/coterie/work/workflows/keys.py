@@ -21,6 +21,7 @@ from __future__ import annotations
 import hashlib
 
 from ...kernel.names import quoted
+from ...kernel.timers import timer_key
 from ...ports.store import ABSENT, Check, Commit, Put
 from .queues import HIGHEST
 from .records import LATEST, Head, Status, encode
@@ -110,18 +111,16 @@ class Keys:
             return f"{self.owned}{head.owner}/{path}"
         if head.status is Status.PARKED:
             return f"{self.parked}{path}"
+        if head.status is Status.DUE and head.queued:
+            rank = f"{self.queue(head.queue)}{HIGHEST - head.priority:02}/"
+            return f"{rank}{quoted(head.key)}/{head.due:017.6f}/{path}"
         if head.status is Status.DUE:
-            prefix = (
-                f"{self.due}-" if head.ready else self.due
-            )  # A negative time sorts first, and has passed.
-            if head.queued:
-                prefix = f"{self.queue(head.queue)}{HIGHEST - head.priority:02}/{quoted(head.key)}/"
-            return f"{prefix}{head.due:017.6f}/{path}"
+            return timer_key(self.due, head.due, path, ready=head.ready)
         return f"{self.ended(head.status)}{LATEST - head.ended:017.6f}/{path}"
 
     def timeout(self, head: Head) -> str:
         """Return the key that says when a run times out. It lies among those of the runs that are due."""
-        return f"{self.due}{min(head.deadline, LATEST - 1):017.6f}/timeout/{head.path}"
+        return timer_key(self.due, min(head.deadline, LATEST - 1), f"timeout/{head.path}")
 
     def is_timeout(self, index: str) -> bool:
         """Return whether an index entry is one of `timeout`."""

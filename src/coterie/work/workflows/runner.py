@@ -23,6 +23,7 @@ from ...errors import Conflict, CorruptData, CoterieError, NotFound
 from ...kernel import Runtime, Step, read_all
 from ...kernel.commits import erase, joined
 from ...kernel.telemetry import Counter, Meter
+from ...kernel.timers import Timers
 from ...ports.background import cancel_and_wait, wait_at_most
 from ...ports.store import Check, Commit
 from ...state.strong.draft import Draft
@@ -261,29 +262,23 @@ class Runner(Runs):
 
     async def _take_due(self) -> NoReturn:
         """Take the runs whose time has come, forever."""
+        timers = Timers(self.store, self.clock, self.keys.due)
         while True:
             self._due.clear()
-            now = self.clock.time()
-            wake_at = math.inf
-            after, more = "", True
-            while more and self.workload.has_room:
-                page = await self.store.scan(
-                    self.keys.due, after=after, limit=_PAGE if after else _FIRST_PAGE
-                )
-                if page.entries and not page.entries[-1].key.startswith(f"{self.keys.due}-"):
-                    now = await self.clock.now()  # Only a run that waits for a time needs the nodes' clocks.
-                ready, latest = [], -math.inf
-                for distance, share in enumerate(self._shares([entry.key for entry in page.entries])):
-                    for index in share:
-                        due = float(index[len(self.keys.due) :].partition("/")[0])
-                        latest, due = max(latest, due), due + (_GRACE_S if distance else 0.0)
-                        if due <= now:
-                            ready.append(index)
-                        else:
-                            wake_at = min(wake_at, due)
-                await self._take(ready)
-                more = page.more and latest <= now
-                after = page.entries[-1].key if page.entries else ""
+            wake_at, after = math.inf, ""
+            while self.workload.has_room:
+                due = await timers.due(_PAGE, after=after, first=_PAGE if after else _FIRST_PAGE)
+                own, *others = self._shares([entry.key for entry in due.entries])
+                for index in itertools.chain(*others):
+                    if (free_at := timers.read(index)[0] + _GRACE_S) <= self.clock.time():
+                        own.append(index)
+                    else:
+                        wake_at = min(wake_at, free_at)
+                await self._take(own)
+                if not due.more:
+                    wake_at = min(wake_at, due.next_at)
+                    break
+                after = due.entries[-1].key
             for queue in self.queues.values():
                 wake_at = min(wake_at, await self._take_queued(queue))
             await wait_at_most(self._due, min(POLL_S, max(0.0, wake_at - self.clock.time())))
