@@ -33,13 +33,14 @@ class Branch:
 
 
 class Branches:
-    """The branches of one attempt that are running. It calls `on_change` when one begins or ends."""
+    """The branches of one attempt that are running."""
 
-    def __init__(self, on_change: Callable[[], None]) -> None:
+    def __init__(self) -> None:
         self.root: Branch = Branch("", None)
         self.running: dict[str, Branch] = {"": self.root}
         self._of_task: dict[asyncio.Future[Any] | None, Branch] = {}
-        self._on_change = on_change
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when one begins or ends."""
 
     def current(self) -> Branch:
         """Return the branch of the running code."""
@@ -58,14 +59,14 @@ class Branches:
         parent.created += 1
         parent.children += 1
         task.add_done_callback(self._remove)
-        self._on_change()
+        self.on_change()
 
     def _remove(self, task: asyncio.Future[Any]) -> None:
         branch = self._of_task.pop(task)
         del self.running[branch.name]
         if branch.parent is not None:
             branch.parent.children -= 1
-        self._on_change()
+        self.on_change()
 
     async def join(self, within_s: float) -> None:
         """Wait for all tasks to end, for up to `within_s`."""

@@ -85,10 +85,10 @@ class Execution:
         """Whether it has come to an intent."""
         self.in_doubt: bool = False
         """Whether the Store may have pages that it does not know of."""
-        self._loaded = new
+        self.is_loaded: bool = new
+        """Whether it knows what earlier attempts have left."""
         self._before_effect = before_effect
-        self._changed = asyncio.Event()
-        self.branches: Branches = Branches(self._changed.set)
+        self.branches: Branches = Branches()
         self._replay: Replay | None = None
         self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference.
         self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.
@@ -111,13 +111,13 @@ class Execution:
 
     async def load(self) -> None:
         """Read the journal, unless that is known."""
-        if not self._loaded:
+        if not self.is_loaded:
             await self.reload()
 
     async def reload(self) -> None:
         """Read the journal."""
         await self.pages.load()
-        self._loaded = True
+        self.is_loaded = True
 
     async def run(
         self, work: Callable[[], Awaitable[T]], is_final: Callable[[BaseException], bool] = never
@@ -125,7 +125,7 @@ class Execution:
         """Return what `work` returns. An error that `is_final` ends the execution, just as a result does."""
         await self.load()
         if self.pages.records and not self.repeatable:
-            self._replay = Replay(self.pages.records, self.branches, self._changed)
+            self._replay = Replay(self.pages.records, self.branches)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
         try:
             result = await work()

@@ -41,11 +41,12 @@ class _Waiter(NamedTuple):
 class Replay:
     """The records that the code has yet to ask for. `run` delivers them."""
 
-    def __init__(self, records: Iterable[Record], branches: Branches, changed: asyncio.Event) -> None:
+    def __init__(self, records: Iterable[Record], branches: Branches) -> None:
         self.unmatched: deque[Record] = deque(records)
         self.is_over: bool = False
         self._branches = branches
-        self._changed = changed
+        self._changed = asyncio.Event()
+        branches.on_change = self._changed.set
         self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
 
     def lacks(self, ask: Ask, branch: Branch) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Generic, TypeVar
 
 import msgspec
@@ -108,15 +108,22 @@ class Supervisor:
                     execution, error, policy, after=after, deadline=deadline, is_final=is_final
                 )
 
-    @asynccontextmanager
-    async def admit(
+    def admit(
         self, execution: Execution, policy: RetryPolicy, *, after: Again | None = None, deaths: int = 0
-    ) -> AsyncGenerator[Again | Failed | None, None]:
+    ) -> AbstractAsyncContextManager[Again | Failed | None]:
         """Yield None if the code may run within the `async with`, and else why not.
 
         `after` is how the last attempt on this node has ended. `deaths` is at least 1 if a node may have died
         in the execution; if the block knows of more, it says so.
         """
+        if execution.is_loaded and not execution.pages.tries.due and not deaths:
+            return nullcontext()
+        return self._admit(execution, policy, after, deaths)
+
+    @asynccontextmanager
+    async def _admit(
+        self, execution: Execution, policy: RetryPolicy, after: Again | None, deaths: int
+    ) -> AsyncGenerator[Again | Failed | None, None]:
         await patiently(execution.load, self._random)
         tries = execution.pages.tries
         left_s = min(tries.due - self._clock.time(), policy.longest_s)

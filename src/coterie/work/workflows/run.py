@@ -129,6 +129,8 @@ class Run(OwnedRun, Player):
                 _log.error("the run %s is parked: %s", self.path, why, exc_info=cause and unexpected(cause))
         except Lost:
             _log.info("the run %s was cancelled or has moved to another node", self.path)
+        finally:  # The task's context would keep the run alive through its last step.
+            CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
 
     async def _recover(self) -> None:
         """Load what earlier owners recorded, and finish what they left half done."""
