@@ -36,6 +36,7 @@ from .errors import (
     PermissionDenied,
     RateLimited,
     RemoteError,
+    TimedOut,
     Unavailable,
 )
 from .events import Event, Sliding, Topic, Tumbling
@@ -145,6 +146,7 @@ __all__ = [
     "StrongCounter",
     "StrongMap",
     "Tick",
+    "TimedOut",
     "Topic",
     "Transaction",
     "Tumbling",

@@ -38,6 +38,7 @@ __all__ = [
     "ProtocolError",
     "RateLimited",
     "RemoteError",
+    "TimedOut",
     "TooLarge",
     "Unavailable",
     "Unsupported",
@@ -126,6 +127,12 @@ class DeadlineExceeded(CoterieError):
     """The time that the caller allowed is over. The work may still have been done."""
 
     code = "deadline_exceeded"
+
+
+class TimedOut(DeadlineExceeded):
+    """A run of a workflow has ended because it ran out of time. That is final: waiting will not change it."""
+
+    code = "timed_out"
 
 
 class Conflict(CoterieError):

@@ -420,6 +420,8 @@ class _Dispatcher:
         lane, scope, worker.lane = worker.lane, worker.scope, None
         if lane is None or scope is None:
             raise error
+        if scope.built is not None:
+            scope.built.has_left = True
         lanes, events, rerun = worker.batch or {lane: 1}, scope.events, isinstance(error, Rerun)
         if self._shared is not None and not rerun:
             await self._shared.flushed()

@@ -8,12 +8,22 @@ apart, and to see whether any branch can still ask for a record.
 from __future__ import annotations
 
 import asyncio
+import inspect
+import sys
 from collections.abc import Callable, Coroutine
+from functools import partial
+from itertools import islice
+from traceback import walk_stack
 from typing import Any
+from weakref import ref
 
 from ...ports.context import CURRENT
 
 __all__ = ["Branch", "Branches", "follow_branches"]
+
+
+_FRAMES = 8
+"""How far up the stack the code is that creates a task."""
 
 
 class Branch:
@@ -38,13 +48,22 @@ class Branches:
     def __init__(self) -> None:
         self.root: Branch = Branch("", None)
         self.running: dict[str, Branch] = {"": self.root}
+        self._owner: ref[asyncio.Task[Any]] | None = None
         self._of_task: dict[asyncio.Future[Any] | None, Branch] = {}
         self.on_change: Callable[[], None] = lambda: None
         """Called when one begins or ends."""
 
     def current(self) -> Branch:
         """Return the branch of the running code."""
-        return self._of_task.get(asyncio.current_task(), self.root) if self._of_task else self.root
+        task = asyncio.current_task()
+        if self._owner is None and task is not None:  # No branch can be here before the root.
+            self._owner = ref(task)
+        return self._of_task.get(task, self.root)
+
+    def interrupt(self) -> None:
+        """Raise `CancelledError` where the root waits, without asking its task to end."""
+        if self._owner is not None and (task := self._owner()) is not None and task.cancel():
+            task.uncancel()
 
     def add(self, task: asyncio.Future[Any]) -> None:
         """Note that the running code has created `task`."""
@@ -59,6 +78,8 @@ class Branches:
         parent.created += 1
         parent.children += 1
         task.add_done_callback(self._remove)
+        if sys.version_info < (3, 13) and (group := _creating_group()) is not None:
+            task.add_done_callback(partial(_take_cancel_back, group))
         self.on_change()
 
     def _remove(self, task: asyncio.Future[Any]) -> None:
@@ -81,6 +102,31 @@ class Branches:
             number = int(last)
         branch = self.running[name]
         return branch if number < 0 or number >= branch.created else None
+
+
+def _creating_group() -> Any:
+    """Return the `TaskGroup` that is creating a task, or None."""
+    for frame, _ in islice(walk_stack(inspect.currentframe()), _FRAMES):
+        if frame.f_code is asyncio.TaskGroup.create_task.__code__:
+            return frame.f_locals["self"]
+    return None
+
+
+def _take_cancel_back(group: Any, task: asyncio.Future[Any]) -> None:
+    """Do what a `TaskGroup` forgets before Python 3.13, if a task fails while the group waits for it.
+
+    The group wakes its parent by cancelling it. If that stood, the failure would look like a request to stop.
+    This runs just before the group's own callback.
+    """
+
+    def after_the_group() -> None:
+        if state["_parent_cancel_requested"] and not state.setdefault("_taken_back", False):
+            state["_taken_back"] = True
+            state["_parent_task"].uncancel()
+
+    state = vars(group)
+    if state["_exiting"] and not state["_parent_cancel_requested"]:
+        task.get_loop().call_soon(after_the_group)
 
 
 class _TaskFactory:

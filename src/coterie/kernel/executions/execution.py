@@ -37,6 +37,10 @@ _MAX_BYTES = 256 * 1024 * 1024
 """How much it may record in all."""
 _LAST_BRANCHES_S = 1.0
 """How long an error waits for the other branches. Some tasks, such as a pool's, never end."""
+_GRACE_S = 5.0
+"""How long code may go on after its attempt has stopped. It may retry for ever, or wait for a dead task."""
+_REFUSAL_S = 0.01
+"""How long each of its steps takes meanwhile, so that a loop without a pause does not block the node."""
 _RECORD_BYTES = 100
 """About how much memory a record takes beside its name and its answer."""
 
@@ -76,7 +80,7 @@ class Execution:
         self.pages: Pages = Pages(journal, prefix)
         self.repeatable: bool = repeatable
         self.is_over: bool = False
-        """Whether the code has returned. What the tasks that outlive it do is not recorded."""
+        """Whether the code has returned. The tasks that outlive it may only read."""
         self.effects: int = 0
         """How many effects and calls the code has had so far, replayed or live."""
         self.has_written: bool = False
@@ -93,6 +97,8 @@ class Execution:
         self._replaying: asyncio.Task[None] | None = None  # The loop keeps only a weak reference.
         self._turn = asyncio.Lock()  # Records are delivered in the order in which they are stored.
         self._stopped: BaseException | None = None
+        self.has_left: bool = False
+        """Whether the code has returned or raised. Until then, a stop interrupts it."""
         self._warned = False
         self._seen_bytes = self._bytes = 0
         self._broken: list[Section] = []
@@ -130,6 +136,7 @@ class Execution:
         try:
             result = await work()
         except Exception as error:
+            self.has_left = True
             if self._stopped is None and is_final(error):
                 await self.end(error)
             raise
@@ -142,6 +149,7 @@ class Execution:
         An `error` may have left the other branches of a `gather` running. They get a moment to finish, and
         are then stopped: if the end is not stored, the next attempt would repeat what they do unrecorded.
         """
+        self.has_left = True
         if self.is_over:
             return
         await self.recall(END)
@@ -178,16 +186,20 @@ class Execution:
 
     def stop(self, why: BaseException) -> None:
         """End the attempt as a crash would: from now on, each step raises. The first reason counts."""
+        if self._stopped is None and not self.has_left:
+            asyncio.get_running_loop().call_later(_GRACE_S, self._interrupt, context=Context())
         self._stopped = self._stopped or why
         if self._replay is not None:
             self._replay.abort()
 
     def cause_of(self, error: BaseException) -> BaseException:
         """Stop, and return why the attempt has failed: `error`, unless that only followed from another."""
-        stopped = self._stopped
+        stopped, self.has_left = self._stopped, True
         self.stop(error)
         is_asked_to_end = isinstance(error, asyncio.CancelledError) and is_cancelled()
         cause = stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
+        while isinstance(cause, BaseExceptionGroup) and is_outage(cause):
+            cause = cause.exceptions[0]
         # A lost lease is this node's trouble: a caller is to try again.
         return Unavailable(cause.message, outcome=cause.outcome) if isinstance(cause, LeaseLost) else cause
 
@@ -212,9 +224,9 @@ class Execution:
         """Whether the attempt has failed."""
         return self._stopped is not None
 
-    def scope(self) -> Execution | None:
-        """Return what records the steps of the running code."""
-        return None if self.is_over and self._stopped is None else self
+    def scope(self) -> Execution:
+        """Return itself: it records the steps of the running code."""
+        return self
 
     def forked(self, task: asyncio.Future[Any]) -> None:
         """Note that the running code has created a task."""
@@ -232,6 +244,8 @@ class Execution:
                 self._note(record)
                 current().acted |= record.kind is not RecordKind.READ
                 return record
+        if self._stopped is not None and not self.has_left:
+            await asyncio.sleep(_REFUSAL_S)
         self._check()
         if self._broken and ask is not END:
             self._check_sections(ask)
@@ -297,6 +311,10 @@ class Execution:
     def leave(self, section: Section) -> None:
         """End a section."""
         self._broken = [each for each in self._broken if each is not section]
+
+    def _interrupt(self) -> None:
+        if not self.has_left:
+            self.branches.interrupt()
 
     def _note(self, record: Record) -> None:
         self._bytes += _size_of(record)

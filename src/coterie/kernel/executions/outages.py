@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ...errors import DeadlineExceeded, LeaseLost, Overloaded, Unavailable
+from ...errors import DeadlineExceeded, LeaseLost, Overloaded, TimedOut, Unavailable
 from ...ports.background import backoff_s
 
 __all__ = ["MANY_OUTAGES", "OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_pause_s", "patiently"]
@@ -23,7 +23,7 @@ def is_outage(error: BaseException) -> bool:
     """Return whether `error` is an outage, a lost lease, or a group of nothing else."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_outage, error.exceptions))
-    return isinstance(error, (*OUTAGES, LeaseLost))
+    return isinstance(error, (*OUTAGES, LeaseLost)) and not isinstance(error, TimedOut)
 
 
 def is_cancelled() -> bool:

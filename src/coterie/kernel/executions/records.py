@@ -10,8 +10,9 @@ import msgspec
 
 from ...ports.codec import UNENCODABLE, canonical
 from ...ports.codec.encryption import EncryptionKeys
+from ...ports.context import CURRENT
 
-__all__ = ["REPLY_TO", "Ask", "Record", "RecordKind", "digest_of", "up_to_last_effect"]
+__all__ = ["REPLY_TO", "Ask", "Record", "RecordKind", "digest_of", "running_tenant", "up_to_last_effect"]
 
 REPLY_TO = "the reply to "
 """With the key of an intent, the name of the record of its reply."""
@@ -54,9 +55,13 @@ class Ask(msgspec.Struct, eq=False, gc=False):
     name: str
     """What it does, and to what: `put stock/tea`."""
     digest: bytes = b""
-    """Of its arguments."""
+    """Of its arguments, and of the tenant."""
     keys: EncryptionKeys | None = None
     """Those of the data that it is about. They protect its digest and its answer in the journal."""
+
+    def __post_init__(self) -> None:
+        if tenant := running_tenant():  # The same call or event is another one for another tenant.
+            self.digest = digest_of((self.digest, tenant))
 
     def matches(self, record: Record) -> bool:
         """Return whether `record` is of an equal operation."""
@@ -65,6 +70,12 @@ class Ask(msgspec.Struct, eq=False, gc=False):
         if self.keys is None or not self.digest:
             return record.digest == self.digest
         return self.keys.is_mark(record.digest, self.digest)
+
+
+def running_tenant() -> str:
+    """Return the tenant that the running code acts for. Empty if there is none."""
+    here = CURRENT.get(None)
+    return "" if here is None or here.principal is None else here.principal.tenant
 
 
 def digest_of(arguments: object) -> bytes:

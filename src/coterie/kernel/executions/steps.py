@@ -92,7 +92,10 @@ PLAIN = Step()
 def current_scope() -> object:
     """Return what `Scope.scope` says for the running code."""
     here = CURRENT.get(None)
-    return None if here is None or here.execution is None else here.execution.scope()
+    found = None if here is None or here.execution is None else here.execution.scope()
+    if isinstance(found, Execution) and found.is_over and not found.is_stopped:
+        return None if found.repeatable else _OUTLIVED
+    return found
 
 
 def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None) -> Step:
@@ -281,11 +284,20 @@ class NoEffects(Step):
         raise self.refusal()
 
 
+_OUTLIVED = NoEffects(
+    "a task may only read once the code that created it has returned: after a crash, its effect could be "
+    "lost or happen twice",
+    "await the task, or leave the work to a workflow or an event. If that does not matter, create the task "
+    "inside of once(function)",
+)
+
+
 def called_without_effects(target: str) -> NoEffects:
     """Return the scope of a method whose caller may have no effects."""
     return NoEffects(
         f"{target} may only read, since its caller could repeat its effects: that is a transaction, "
-        "a @reentrant method, or code that may run again and calls it as a stream or by a quorum",
+        "a @reentrant method, a task that has outlived its creator, or code that may run again and calls it "
+        "as a stream or by a quorum",
         "let a plain call make the change, outside of transactions; or call it inside of once(function)",
     )
 

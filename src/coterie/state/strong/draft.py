@@ -13,6 +13,7 @@ import msgspec
 from ...errors import InvalidArgument, LeaseLost
 from ...kernel import Retention, Step
 from ...kernel.executions import Ask, RecordedStep, RecordKind, digest_of
+from ...kernel.executions.records import running_tenant
 from ...ports import Entropy
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.store import Check, Commit, Entry, Page, Put, Range, Store, version_of
@@ -77,7 +78,7 @@ class Draft:
 
     def ask(self, *what: object, keys: EncryptionKeys | None = None) -> None:
         """Note a write as the program has asked for it."""
-        self.asked.append(what)
+        self.asked.append((running_tenant(), what))
         self.keys = self.keys or keys
 
     async def read_all(self, keys: Iterable[str]) -> None:

@@ -115,7 +115,7 @@ class Activation:
             if turn.execution is not None:
                 await turn.execution.end()
             state = codec.encode(instance.state)
-            here.execution = None
+            here.execution = turn.execution
             if state != self._state or not turn.first or turn.effects or method.awaits:
                 self._stage(turn, state, reply)
         except BaseException as error:  # noqa: BLE001 - the program's own

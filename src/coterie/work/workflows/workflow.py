@@ -13,8 +13,9 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cas
 import msgspec
 from msgspec.structs import replace
 
-from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked, TooLarge
+from ...errors import InvalidArgument, InvalidConfiguration, NotRunning, Parked, TimedOut, TooLarge
 from ...kernel.executions import (
+    OUTAGES,
     Ask,
     Intent,
     NoEffects,
@@ -81,7 +82,7 @@ class Handle(Generic[R]):
     async def result(self) -> R:
         """Wait for the run to end, and return its result.
 
-        Raises the error that the run failed with, `Cancelled`, `DeadlineExceeded` if it has timed out,
+        Raises the error that the run failed with, `Cancelled`, `TimedOut` if it has run out of time,
         `Parked` if it needs a person, or `NotFound`. If the caller is cancelled or its deadline passes, the
         run continues.
         """
@@ -308,7 +309,7 @@ class Workflow(WorkflowDefinition[P, R]):
         differ. The id is free again once the run has been deleted, by default a week after it ends.
 
         The run begins now, in `after_s` seconds, or `at` a given time. If it has not ended `timeout_s` after
-        that, it is cancelled and undone, wherever it waits, and `result()` raises `DeadlineExceeded`. After
+        that, it is cancelled and undone, wherever it waits, and `result()` raises `TimedOut`. After
         its pivot, a run no longer times out.
 
         With a `queue`, the run waits for a place in it. A higher `priority` (-9 to 9, default 0) goes first.
@@ -474,7 +475,10 @@ class Workflow(WorkflowDefinition[P, R]):
             began: WorkflowDefinition[..., R] = self.runs().workflows.get(head.workflow, self)
             return began.result.decode(head.result)
         if head.cause is not None and head.has_ended:
-            raise self.runs().errors.from_failure(head.cause.failure)
+            error = (errors := self.runs().errors).from_failure(head.cause.failure)
+            if isinstance(error, OUTAGES) and errors.find(error) is None:  # Only a timeout ends a run so.
+                raise TimedOut(error.message, hint=error.hint, outcome=error.outcome)
+            raise error
         raise Parked(f"the run {head.path} is parked: {head.error}", hint="fix the cause, then resume it")
 
     def id_prefix(self) -> str:

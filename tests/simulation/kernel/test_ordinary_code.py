@@ -1,0 +1,210 @@
+"""Code that people write without having read the rules, as each kind of execution."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from virtual import FaultyCluster, virtual
+
+from coterie import (
+    Actor,
+    App,
+    CoterieError,
+    InvalidArgument,
+    StrongMap,
+    TimedOut,
+    Unavailable,
+    as_tenant,
+    idempotency_key,
+    idempotent,
+    once,
+    sleep,
+    step,
+)
+from coterie.testing import Cluster
+
+Code = Callable[[], Awaitable[None]]
+every_kind = pytest.mark.parametrize("kind", ["step", "call", "message", "handler"])
+
+
+def hosted(app: App, kind: str, code: Code) -> Code:
+    """Declare `code` as an execution. Return what begins it, and gives it a minute."""
+    topic = app.topic("events", int)
+
+    @app.workflow
+    async def work() -> None:
+        await step(code)
+
+    @app.service
+    class Service:
+        @idempotent
+        async def call(self) -> None:
+            await code()
+
+    @app.actor
+    class Thing(Actor[int]):
+        async def message(self) -> None:
+            await code()
+
+    @topic.subscribe(group="group")
+    async def handle(_event: int) -> None:
+        await code()
+
+    begin: dict[str, Callable[[], Awaitable[object]]] = {
+        "step": work.start,
+        "call": app.client(Service).call,
+        "message": app.client(Thing).for_key("a").message,
+        "handler": lambda: topic.publish(1),
+    }
+
+    async def run() -> None:
+        for _ in range(3):  # A caller repeats a call that has failed.
+            with idempotency_key("key"), suppress(CoterieError):
+                await begin[kind]()
+                break
+        await asyncio.sleep(60)
+
+    return run
+
+
+async def contents(mapping: StrongMap[Any]) -> dict[str, Any]:
+    return {each.key: each.value async for each in mapping.scan()}
+
+
+@every_kind
+@virtual
+async def test_a_task_that_outlives_its_creator_may_only_read(kind: str) -> None:
+    app = App("outliving")
+    numbers, tasks = app.map("numbers", int), list[asyncio.Task[None]]()
+
+    async def late(key: str) -> None:
+        await asyncio.sleep(1)
+        await numbers.put(key, await numbers.get("first", 0))
+
+    async def on_purpose() -> None:
+        tasks.append(asyncio.create_task(late("on purpose")))
+
+    async def code() -> None:
+        await numbers.put("first", 1)
+        tasks.append(asyncio.create_task(late("forgotten")))
+        await once(on_purpose)
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        with pytest.raises(InvalidArgument, match="may only read once the code that created it has returned"):
+            await tasks[0]
+        assert await contents(numbers) == {"first": 1, "on purpose": 1}
+
+
+@every_kind
+@pytest.mark.parametrize("parent_s", [0.0, 1.0], ids=["the parent waits", "the parent works"])
+@virtual
+async def test_a_task_group_that_fails_is_retried(kind: str, parent_s: float) -> None:
+    app = App("groups")
+    done, attempts = app.counter("done"), itertools.count()
+
+    async def child(fails: bool) -> None:
+        await asyncio.sleep(0.1)
+        if fails:
+            raise Unavailable("only this once")
+
+    async def code() -> None:
+        await done.add("before")
+        fails = not next(attempts)
+        async with asyncio.TaskGroup() as group:
+            for _ in range(2):
+                group.create_task(child(fails))
+            await asyncio.sleep(parent_s)
+        await done.add("after")
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert [each async for each in done.scan()] == [("after", 1), ("before", 1)]
+
+
+@every_kind
+@pytest.mark.parametrize("how", ["retries", "waits for a worker"])
+@virtual
+async def test_code_that_goes_on_after_an_outage_is_run_again(kind: str, how: str) -> None:
+    app = App("stubborn")
+    done, attempts = app.map("done", int), list[None]()
+
+    async def add(finished: asyncio.Event) -> None:
+        await done.update("it", lambda count: (count or 0) + 1)
+        finished.set()
+
+    async def code() -> None:
+        attempts.append(None)
+        finished = asyncio.Event()
+        while how == "retries" and not finished.is_set():
+            with suppress(Unavailable):
+                await add(finished)
+        if how != "retries":
+            worker = asyncio.create_task(add(finished))
+            worker.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await finished.wait()
+        await done.put("end", 1)
+
+    run = hosted(app, kind, code)
+    async with FaultyCluster(app, nodes=1) as cluster:
+        cluster.once("/done/", ("lost", 0))
+        await run()
+        assert len(attempts) == 2
+        assert await contents(done) == {"it": 1, "end": 1}
+
+
+@every_kind
+@virtual
+async def test_a_run_that_has_timed_out_is_no_outage(kind: str) -> None:
+    app = App("late")
+    seen, attempts = app.map("seen", int), itertools.count(1)
+
+    @app.workflow
+    async def slow() -> None:
+        await sleep(100)
+
+    async def code() -> None:
+        attempt = next(attempts)
+        with suppress(TimedOut):
+            await slow.options(id="slow", timeout_s=1).run()
+        await seen.put("attempts", attempt)
+
+    run = hosted(app, kind, code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await contents(seen) == {"attempts": 1}
+
+
+@virtual
+async def test_a_call_for_one_tenant_is_not_replayed_for_another() -> None:
+    app = App("tenants")
+    charged, orders = app.map("charged", int, per_tenant=True), [["a", "b"], ["b", "a"]]
+
+    @app.service
+    class Billing:
+        async def charge(self) -> None:
+            await charged.update("times", lambda count: (count or 0) + 1)
+
+    billing = app.client(Billing)
+
+    async def code() -> None:
+        for tenant in (order := orders[0]):
+            with as_tenant(tenant):
+                await billing.charge()
+            if len(orders) > 1:
+                orders.remove(order)
+                raise ConnectionError("only this once")
+
+    run = hosted(app, "step", code)
+    async with Cluster(app, nodes=1):
+        await run()
+        for tenant, times in {"a": 1, "b": 0}.items():  # It has diverged, and is parked.
+            with as_tenant(tenant):
+                assert await charged.get("times", 0) == times
