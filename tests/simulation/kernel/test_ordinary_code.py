@@ -14,12 +14,15 @@ from virtual import FaultyCluster, virtual
 from coterie import (
     Actor,
     App,
+    Conflict,
     CoterieError,
     InvalidArgument,
+    Overloaded,
     StrongMap,
     TimedOut,
     Unavailable,
     as_tenant,
+    fallback,
     idempotency_key,
     idempotent,
     once,
@@ -208,3 +211,48 @@ async def test_a_call_for_one_tenant_is_not_replayed_for_another() -> None:
         for tenant, times in {"a": 1, "b": 0}.items():  # It has diverged, and is parked.
             with as_tenant(tenant):
                 assert await charged.get("times", 0) == times
+
+
+@pytest.mark.parametrize("repeatable", [False, True])
+@virtual
+async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(repeatable: bool) -> None:
+    app = App("bank")
+    receipts, bank = app.map("receipts", int), list[str]()
+
+    async def charge() -> None:
+        bank.append("charged")
+        await receipts.put("it", 1, expect=0)
+
+    async def refund() -> None:
+        bank.append("refunded")
+
+    @app.workflow
+    async def pay() -> None:
+        await step(charge, undo=refund, repeatable=repeatable)
+
+    async with Cluster(app, nodes=1):
+        await receipts.put("it", 0)
+        with pytest.raises(Conflict):
+            await pay()
+        assert bank == ["charged", "refunded"]
+
+
+@virtual
+async def test_no_fallback_hides_the_write_of_a_method_that_then_says_it_is_overloaded() -> None:
+    app = App("shop")
+    charged = app.counter("charged")
+
+    @app.service
+    class Shop:
+        async def buy(self) -> str:
+            await charged.add("times")
+            raise Overloaded("the bank is busy")
+
+    @fallback(app.client(Shop).buy)
+    async def buy() -> str:
+        return "nothing was charged"
+
+    async with Cluster(app, nodes=1):
+        with pytest.raises(Overloaded):
+            await buy()
+        assert await charged.get("times") == 1

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable
 from typing import Any
 
 from ...errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
+from ...kernel.executions import OUTAGES
 from ...kernel.telemetry.logs import mark_logged
 from ...ports.context import CURRENT, Call
 from ...ports.wire import Failure
@@ -15,7 +16,14 @@ from ..resilience.stepping import within
 from .registry import ErrorRegistry
 from .spec import MethodSpec
 
-__all__ = ["Redirect", "StreamCutoff", "correct_outcome", "log_undeclared", "too_late"]
+__all__ = [
+    "Redirect",
+    "StreamCutoff",
+    "came_through_a_handle",
+    "correct_outcome",
+    "log_undeclared",
+    "too_late",
+]
 
 _log = logging.getLogger("coterie.services")
 _OURS = __name__.partition(".")[0] + "."
@@ -72,7 +80,8 @@ def correct_outcome(error: Exception, errors: ErrorRegistry, call: Call) -> None
     """
     if not isinstance(error, CoterieError) or error.outcome is Outcome.UNKNOWN or errors.find(error):
         return
-    if call.acted and _came_through_a_handle(error):
+    is_bare_outage = isinstance(error, OUTAGES) and error.__cause__ is None  # It would be retried, or hidden.
+    if call.acted and (is_bare_outage or came_through_a_handle(error)):
         error.outcome = Outcome.UNKNOWN
 
 
@@ -88,7 +97,7 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
         CURRENT.reset(token)
 
 
-def _came_through_a_handle(error: Exception) -> bool:
+def came_through_a_handle(error: BaseException) -> bool:
     """Return whether the method has called Coterie, and not raised the error itself."""
     trace, in_method = error.__traceback__, False
     while trace is not None:

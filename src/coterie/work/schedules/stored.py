@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVarTuple
+from typing import Any, Generic, NamedTuple, TypeVarTuple, cast
 
 import msgspec
 
@@ -148,6 +148,8 @@ class Schedules(Generic[*Ts]):
                 f"the arguments of a schedule may have at most {_MAX_ARGUMENT_BYTES:,} bytes",
                 hint="put them into a map, and pass their key",
             )
+        if not isinstance(cast("object", policy), JobPolicy | None):
+            raise InvalidArgument(f"policy must be a JobPolicy, not {policy!r:.60}")
         when = schedule.seconds if isinstance(schedule, Every) else (schedule.expression, schedule.zone)
         policy, arguments = policy or default_policy(schedule), sealed(start.arguments, workflow.encrypt)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
@@ -291,13 +293,13 @@ class StoredRunners:
 
 def _schedule(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
     try:
-        if cron is not None and every_s is None:
+        if isinstance(cron, str) and every_s is None:
             return Cron(cron, tz)
         if cron is None and every_s is not None:
             return Every(every_s)
     except InvalidConfiguration as error:  # It may come from a user.
         raise InvalidArgument(error.message, hint=error.hint) from None
-    raise InvalidArgument("a schedule takes either cron or every_s")
+    raise InvalidArgument("a schedule takes either cron, such as '0 8 * * mon', or every_s")
 
 
 def _essence(job: StoredJob) -> tuple[object, ...]:

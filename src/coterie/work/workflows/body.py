@@ -20,6 +20,9 @@ _STUBBORN = 100
 """How often a body is closed that awaits something in a `finally`."""
 
 
+_BRANCHES = "a coroutine, such as step(...), sleep(...) or wait_for(signal)"
+
+
 class Stuck(BaseException):
     """The run needs a person. The message says why, and what to do.
 
@@ -92,7 +95,7 @@ class PlayedBody:
         except BaseException as left:  # noqa: BLE001 - as in `resume`
             return Ended(error=left)
         if not hasattr(coroutine, "send"):
-            return Ended(error=Stuck(f"a branch must be a step or a coroutine, not {coroutine!r:.100}"))
+            return Ended(error=Stuck(f"a branch must be {_BRANCHES}, not {coroutine!r:.100}"))
         return PlayedBody(self._node, coroutine, self.calls.branch(position, number), self._context.copy())
 
     def close(self) -> None:

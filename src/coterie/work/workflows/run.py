@@ -11,6 +11,7 @@ from typing import Any, cast
 import msgspec
 
 from ...calls.resilience.stepping import within
+from ...calls.services.outcomes import came_through_a_handle
 from ...errors import (
     Cancelled,
     CoterieError,
@@ -20,7 +21,6 @@ from ...errors import (
     Outcome,
     Parked,
     RemoteError,
-    Unavailable,
     outcome_of,
 )
 from ...kernel import GlobalTransactions, SelfRecording, StepRecord, read_all
@@ -306,7 +306,7 @@ class Run(OwnedRun, Player):
                 return verdict.value
             if isinstance(error := verdict.error, Lost | Left | Stuck):
                 raise error
-            unsure = unsure or execution.has_effects or outcome_of(error or Unavailable()) is Outcome.UNKNOWN
+            unsure = unsure or _may_have_acted(execution, error)
             self.journal.forget()  # The step may have been recorded, and only the answer was lost.
             if isinstance(verdict, Failed):
                 return await self._give_up(call, verdict, began, undoes=undoes, unsure=unsure)
@@ -504,6 +504,14 @@ class Run(OwnedRun, Player):
         if isinstance(error, RemoteError):
             return False
         return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
+
+
+def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:
+    """Return whether a failed attempt may have had an effect, in Coterie or elsewhere."""
+    if error is None or execution.has_effects or (execution.repeatable and execution.has_written):
+        return True
+    # A handle's error only speaks for that operation, and not for what the function has done before.
+    return outcome_of(error) is Outcome.UNKNOWN or came_through_a_handle(error)
 
 
 def _text(error: BaseException) -> str:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime
 from itertools import islice
-from types import coroutine
+from types import CoroutineType, coroutine
 from typing import (
     Any,
     Literal,
@@ -326,6 +326,12 @@ def step(  # type: ignore[misc] # it takes them all
     checkers see both, and for a parameter that has the name of an option.
     """
     body = body_here("step(...)")
+    if type(fn) is CoroutineType:
+        fn.close()
+        raise InvalidArgument(
+            f"step got the call {fn.__name__}(...), and not the function",
+            hint=f"write step({fn.__name__}, ...), with the arguments after it",
+        )
     fn, given = _unwrapped(fn, args, kwargs)
     undo, for_undo = _unwrapped(undo, args, kwargs)
     default_name, result, unused = _described(fn, len(given.positional), tuple(given.keywords))

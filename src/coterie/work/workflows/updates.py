@@ -11,10 +11,10 @@ from ...errors import InvalidArgument
 from ...ports.codec import UNENCODABLE, Codec, codec_for
 from ...ports.context import current
 from .runs import Runs
-from .signals import Signal, checked_validator
+from .signals import Message, Signal, checked_validator
 from .steps import Coro, step, step_here
 
-__all__ = ["Request", "Update"]
+__all__ = ["Request", "Update", "message_of"]
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -55,6 +55,16 @@ class Update(Signal[Request[A, R]]):
 
     def __repr__(self) -> str:
         return f"<update {self.name}>"
+
+
+def message_of(signal: Signal[A], value: A, id_: str) -> Message:
+    """Encode a signal that waits for no answer. Raises `InvalidArgument` for anything else."""
+    given: object = signal
+    if isinstance(given, Update):
+        raise InvalidArgument(f"{signal!r} has an answer", hint="send it with `await run.update(...)`")
+    if not isinstance(given, Signal):
+        raise InvalidArgument(f"{given!r:.60} is no signal", hint="pass what app.signal() has returned")
+    return signal.message(value, id_)
 
 
 async def answer(update: str, id_: str, result: bytes) -> None:

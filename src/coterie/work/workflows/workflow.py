@@ -40,7 +40,7 @@ from .runs import Runs, Start
 from .signals import Message, Signal
 from .status import RunStatus
 from .steps import ContinueCall, Coro, ask, body_here, digest
-from .updates import Update
+from .updates import Update, message_of
 
 __all__ = ["Handle", "Starter", "Workflow"]
 
@@ -135,7 +135,7 @@ class Handle(Generic[R]):
         `id`. For a week by default, sending it again then does nothing, even if the run has ended meanwhile.
         The same id with another value raises `KeyReused`.
         """
-        runs, message = await self._runs(), signal.message(value, id)
+        runs, message = await self._runs(), message_of(signal, value, id)
         name = f"signal {signal.name} to {self.path}"
         async with begin_step(name, message.digest, id, keys=self.workflow.encrypt) as step:
             if step.record is None:
@@ -148,6 +148,8 @@ class Handle(Generic[R]):
         caller stops waiting, the run still gets the value. Sending it again with the same `id` returns the
         one answer.
         """
+        if not isinstance(cast("object", update), Update):
+            raise InvalidArgument(f"{update!r:.60} is no update", hint="pass what app.update() has returned")
         runs, keys, id_ = await self._runs(), self.workflow.encrypt, id
         name, request = f"update {update.name} to {self.path}", update.request(value, id)
         async with begin_step(name, request, keys=keys) as step:
@@ -229,7 +231,7 @@ class Starter(Generic[P, R]):
         """
         if self._message is not None:
             raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
-        return Starter(self._workflow, self._options, signal.message(value, id))
+        return Starter(self._workflow, self._options, message_of(signal, value, id))
 
     async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a run, or find the one with this id, and return its handle."""
@@ -375,7 +377,8 @@ class Workflow(WorkflowDefinition[P, R]):
     async def start(self: Any, *args: Any, **options: Any) -> Any:  # type: ignore[misc] # as well
         """Start a run, and return its handle.
 
-        This also takes what `options` describes. Then pass the workflow's arguments by position.
+        This also takes what `options` describes, except for `timeout_s`. Then pass the workflow's arguments
+        by position.
         """
         return await self._with_options_in(options).start(*args, **options)
 
