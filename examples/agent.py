@@ -91,7 +91,7 @@ async def agent(question: str, notes: Sequence[str] = ()) -> str:
     """Look up what the model wants to know, until it answers."""
     for _ in range(2):
         progress.set(Progress(f"It thinks about {len(notes)} notes."))
-        thought = await step(think, question, notes, timeout_s=30)
+        thought = await step(think, question, notes, timeout_s=30, repeatable=True)  # Thanks to its key.
         if thought.answer or len(notes) >= MAX_NOTES:
             return thought.answer or "That is too much to look up."
         what = " and ".join(thought.searches)
@@ -100,7 +100,8 @@ async def agent(question: str, notes: Sequence[str] = ()) -> str:
             if not await wait_for(approved):  # For days, if need be.
                 return "Then it remains a secret."
         progress.set(Progress(f"It looks up {what}."))
-        notes = (*notes, *await gather(step(search, each, timeout_s=30) for each in thought.searches))
+        searches = (step(search, each, timeout_s=30, repeatable=True) for each in thought.searches)
+        notes = (*notes, *await gather(searches))
     return await agent.continue_as_new(question, notes)  # So that the record of the run stays short.
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import random
+import asyncio
 import sys
 from contextlib import aclosing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from virtual import virtual
 
-from coterie.testing import run_workflow
+from coterie import TimedOut
+from coterie.testing import Cluster, run_workflow
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
 
@@ -49,12 +52,16 @@ async def test_an_order_that_is_refused_leaves_nothing(refused: shop.Order, erro
         await run_workflow(shop.app, shop.checkout, refused, prepare=deliver, check=check, compare_maps=False)
 
 
+@virtual
 async def test_a_payment_without_any_answer_is_taken_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def check() -> None:
+    monkeypatch.setattr(shop, "random", SimpleNamespace(random=lambda: 0.0))
+    async with Cluster(shop.app, nodes=1):
+        await deliver()
+        run = await shop.checkout.options(timeout_s=120).start(order())
+        await asyncio.sleep(100)
+        assert (await shop.Shop().books()).charged == 700  # An outage is waited out, until the run's timeout.
+        with pytest.raises(TimedOut):
+            await run.result()
         books = await shop.Shop().books()
         assert books.balanced
         assert (books.left, books.orders, books.charged) == (5, 0, 0)
-
-    monkeypatch.setattr(random, "random", lambda: 0.0)
-    with pytest.raises(shop.Unavailable):
-        await run_workflow(shop.app, shop.checkout, order(), prepare=deliver, check=check, compare_maps=False)

@@ -25,6 +25,7 @@ from coterie import (
 from coterie.engines.postgres.participant import PostgresParticipant
 from coterie.errors import InvalidConfiguration
 from coterie.kernel import GlobalTransactions
+from coterie.kernel.executions import within_scope
 from coterie.testing import Cluster, lab
 from coterie.testing.lab.network import Address
 
@@ -94,7 +95,8 @@ async def test_who_loses_a_race_in_either_place_runs_again(outside: Accounts) ->
             attempts += 1
             await account.execute("UPDATE account SET cents = cents + 1")
             if attempts == 1:
-                await purse.put("changes", 10)
+                with within_scope(None):  # As somebody else would, meanwhile.
+                    await purse.put("changes", 10)
             if attempts == 2:
                 await account.execute("DO $$ BEGIN RAISE SQLSTATE '40001'; END $$")
 

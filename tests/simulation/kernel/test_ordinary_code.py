@@ -23,6 +23,7 @@ from coterie import (
     Unavailable,
     as_tenant,
     fallback,
+    first,
     idempotency_key,
     idempotent,
     once,
@@ -256,3 +257,26 @@ async def test_no_fallback_hides_the_write_of_a_method_that_then_says_it_is_over
         with pytest.raises(Overloaded):
             await buy()
         assert await charged.get("times") == 1
+
+
+@virtual
+async def test_the_late_write_of_a_loser_does_not_follow_its_undo() -> None:
+    app = App("race")
+    seats = app.map("seats", str)
+
+    async def book() -> None:
+        await seats.put("1A", "ada")
+
+    async def release() -> None:
+        await seats.delete("1A")
+
+    @app.workflow
+    async def race() -> None:
+        await first(step(book, undo=release), sleep(0.001))
+        await sleep(2)
+
+    async with FaultyCluster(app, nodes=1) as cluster:
+        cluster.once("/seats/", ("late", 1.0))
+        await race()
+        await asyncio.sleep(5)
+        assert await contents(seats) == {}

@@ -12,6 +12,7 @@ from coterie import App, Transaction
 from coterie.engines.memory.store import MemoryStore
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
 from coterie.kernel import Operations
+from coterie.kernel.executions import within_scope
 from coterie.ports.bindings import Bindings
 from coterie.ports.context import CURRENT, Call
 from coterie.ports.store import Batch, Check, Commit, Entry, Fence, Put
@@ -174,7 +175,8 @@ def app_on(lab: Lab) -> tuple[App, Any, Transactional[[], None], Call]:
     async def move(txn: Transaction) -> None:
         one, other = await txn.get(stock, "a", 0), await txn.get(stock, "b", 0)
         for step in interleaved:
-            await step()
+            with within_scope(None):  # As somebody else would, meanwhile.
+                await step()
         interleaved.clear()
         txn.put(stock, "a", one + other + 1)
 

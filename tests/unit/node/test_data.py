@@ -229,7 +229,7 @@ async def test_a_recorded_step_has_another_version_than_the_entry_that_it_wrote(
     """Else a step that goes on after the move would take an entry that was changed since for its own."""
     source, target = engine_data(), engine_data()
     lease = await source.store.grant(1000)
-    journal, entry = "shop/journal/schedule/job/1/000001", "shop/map/a/1"
+    journal, entry = "shop/reply/~Shop.buy/1:b/000000001", "shop/map/a/1"
     await source.store.commit(Commit((Put(journal, b"", lease), Put(entry, b"1"))))
     await source.store.commit(Commit((Put(entry, b"2"),)))
     await import_data(source, target)

@@ -202,6 +202,10 @@ class Supervisor:
             await self._end_attempt(execution, tries)
         return Again(pause_s, tries, error)
 
+    async def fence(self, execution: Execution) -> None:
+        """End an attempt that was cancelled, so that the Store refuses its commits that are under way."""
+        await self._store(execution, Tries())
+
     async def _end_attempt(self, execution: Execution, tries: Tries) -> None:
         if await self._store(execution, tries):
             await execution.trim()

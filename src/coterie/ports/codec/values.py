@@ -12,6 +12,7 @@ import json
 import sys
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from types import EllipsisType
 from typing import Any, Generic, TypeVar, cast, get_type_hints
 
@@ -186,6 +187,9 @@ class Codec(Generic[T]):
         try:
             checked = cast("T", msgspec.convert(value, self.type, dec_hook=decode_hook))
         except msgspec.ValidationError as error:
+            with suppress(*UNENCODABLE, InvalidArgument):  # `convert` refuses some enums within collections.
+                if (decoded := self.decode(self.encode(cast("T", value)))) == value:
+                    return decoded
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
         if self.has_objects:
             # An instance of a class was taken as it is, whatever its fields hold.

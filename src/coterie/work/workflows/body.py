@@ -12,15 +12,12 @@ import msgspec
 from ...kernel.telemetry.logs import ErrorGroups
 from ...ports.bindings import Bindings, Key
 from ...ports.context import CURRENT, Call
-from .steps import Asked, Body, Coro
+from .steps import BRANCHES, Asked, Body, Coro
 
 __all__ = ["Ended", "PlayedBody", "Stuck"]
 
 _STUBBORN = 100
 """How often a body is closed that awaits something in a `finally`."""
-
-
-_BRANCHES = "a coroutine, such as step(...), sleep(...) or wait_for(signal)"
 
 
 class Stuck(BaseException):
@@ -95,7 +92,7 @@ class PlayedBody:
         except BaseException as left:  # noqa: BLE001 - as in `resume`
             return Ended(error=left)
         if not hasattr(coroutine, "send"):
-            return Ended(error=Stuck(f"a branch must be {_BRANCHES}, not {coroutine!r:.100}"))
+            return Ended(error=Stuck(f"a branch must be {BRANCHES}, not {coroutine!r:.100}"))
         return PlayedBody(self._node, coroutine, self.calls.branch(position, number), self._context.copy())
 
     def close(self) -> None:

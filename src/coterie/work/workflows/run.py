@@ -269,6 +269,8 @@ class Run(OwnedRun, Player):
     async def interrupt(self, call: Recorded, *, unsure: bool) -> StepRecord:
         """Record that a call was interrupted, unless it has committed another record after all."""
         if isinstance(call, StepCall):
+            if unsure and not call.is_transaction:  # None of its commits may land after its undo.
+                await self._runtime.supervisor.fence(Execution(self.journal, f"{self.key_of(call)}/"))
             outcome = Outcome.UNKNOWN if unsure else Outcome.NOT_APPLIED
             cause = Cause(Cancelled.code, "it was interrupted", "", outcome)
             return await self._fail(call, cause, 1, self.runs.clock.time(), interrupted=True)

@@ -38,6 +38,7 @@ from .records import FOREVER_S, UNDO, Cause, Head
 from .signals import Signal
 
 __all__ = [
+    "BRANCHES",
     "Arguments",
     "Asked",
     "Body",
@@ -76,6 +77,7 @@ Coro: TypeAlias = Coroutine[Any, Any, R]
 
 _MAX_BRANCHES = 1000
 """How many branches of one call run side by side."""
+BRANCHES = "a coroutine, such as step(...), sleep(...) or wait_for(signal)"
 _OPTIONS = ("undo", "retry", "timeout_s", "pivot", "repeatable", "name")
 _APART = "give the function its argument by position, or with functools.partial"
 _IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
@@ -450,7 +452,7 @@ def _given(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
     if len(arguments) != 1 or inspect.isawaitable(arguments[0]):
         return arguments
     if not isinstance(arguments[0], Iterable):
-        raise InvalidArgument(f"a branch must be a step or a coroutine, not {arguments[0]!r:.100}")
+        raise InvalidArgument(f"a branch must be {BRANCHES}, not {arguments[0]!r:.100}")
     return arguments[0]
 
 
