@@ -135,7 +135,7 @@ class TopicBlock(Block):
             runtime.subscriptions = tuple(unit.name for unit in units)
             for subscription in subscriptions:
                 if subscription.delegates:
-                    assist(runtime, self._keys, Handler(runtime, subscription, self._events))
+                    assist(runtime, Handler(runtime, subscription, self._events))
         else:
             await self._compare_partitions()
 

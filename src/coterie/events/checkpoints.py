@@ -37,9 +37,18 @@ __all__ = ["Checkpoint", "EventExecution", "done_step", "open_journal"]
 _log = logging.getLogger("coterie.topics")
 
 
-def open_journal(runtime: Runtime, prefix: str, owner: Owner, on_doubt: Callable[[], None]) -> Journal:
+def open_journal(
+    runtime: Runtime,
+    subscription: Subscription[Any],
+    partition: int,
+    owner: Owner,
+    on_doubt: Callable[[], None],
+) -> Journal:
     """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
-    return Journal(runtime.ports.store, prefix, owner=owner, payloads=runtime.results, on_doubt=on_doubt)
+    prefix, keys = Keys(runtime.app.name).done(subscription.name, partition), subscription.topic.encrypt
+    return Journal(
+        runtime.ports.store, prefix, owner=owner, payloads=runtime.results, encrypt=keys, on_doubt=on_doubt
+    )
 
 
 def _key(journal: Journal, events: Sequence[Stored]) -> str:
@@ -90,8 +99,7 @@ class Checkpoint:
     def __init__(self, runtime: Runtime, owner: Ownership, subscription: Subscription[object]) -> None:
         keys = Keys(runtime.app.name)
         self._store = runtime.ports.store
-        prefix = keys.done(subscription.name, owner.partition)
-        self.journal: Journal = open_journal(runtime, prefix, owner, owner.doubt)
+        self.journal: Journal = open_journal(runtime, subscription, owner.partition, owner, owner.doubt)
         self._owner = owner
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)

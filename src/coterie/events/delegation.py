@@ -26,7 +26,6 @@ from ..ports.store import Check, Fence
 from ..ports.wire import Channel
 from .checkpoints import Checkpoint, EventExecution, open_journal
 from .handling import Handler, Undecodable
-from .keys import Keys
 
 __all__ = ["AssistantDied", "assist", "delegate"]
 
@@ -70,13 +69,13 @@ _HANDLE = Question[_Assignment, _Result]("handle")
 _ERRORS = {"outage": Unavailable, "diverged": Diverged, "undecodable": Undecodable, "failed": AssistantError}
 
 
-def assist(runtime: Runtime, keys: Keys, handler: Handler) -> None:
+def assist(runtime: Runtime, handler: Handler) -> None:
     """Run the handler on this node whenever the owner of a partition asks for it."""
     subscription = handler.subscription
 
     async def handle(assignment: _Assignment) -> _Result:
-        prefix, doubt = keys.done(subscription.name, assignment.partition), asyncio.Event()
-        journal = open_journal(runtime, prefix, assignment, doubt.set)
+        doubt = asyncio.Event()
+        journal = open_journal(runtime, subscription, assignment.partition, assignment, doubt.set)
         scope = EventExecution(
             journal, assignment.events, subscription.transaction is not None, subscription.repeatable
         )

@@ -7,20 +7,23 @@ import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
+from uuid import uuid4
 
 import pytest
-from virtual import FaultyCluster, virtual
+from virtual import Fault, FaultyCluster, virtual
 
 from coterie import (
     Actor,
     App,
     Conflict,
     CoterieError,
+    EncryptionKeys,
     InvalidArgument,
     Overloaded,
     StrongMap,
     TimedOut,
     Unavailable,
+    Workflow,
     as_tenant,
     fallback,
     first,
@@ -30,15 +33,16 @@ from coterie import (
     sleep,
     step,
 )
+from coterie.kernel import read_all
 from coterie.testing import Cluster
 
 Code = Callable[[], Awaitable[None]]
 every_kind = pytest.mark.parametrize("kind", ["step", "call", "message", "handler"])
 
 
-def hosted(app: App, kind: str, code: Code) -> Code:
+def hosted(app: App, kind: str, code: Code, **options: Any) -> Code:
     """Declare `code` as an execution. Return what begins it, and gives it a minute."""
-    topic = app.topic("events", int)
+    topic = app.topic("events", int, **options)
 
     @app.workflow
     async def work() -> None:
@@ -50,7 +54,7 @@ def hosted(app: App, kind: str, code: Code) -> Code:
         async def call(self) -> None:
             await code()
 
-    @app.actor
+    @app.actor(**options)
     class Thing(Actor[int]):
         async def message(self) -> None:
             await code()
@@ -276,7 +280,122 @@ async def test_the_late_write_of_a_loser_does_not_follow_its_undo() -> None:
         await sleep(2)
 
     async with FaultyCluster(app, nodes=1) as cluster:
-        cluster.once("/seats/", ("late", 1.0))
+        faults: dict[str, Fault] = {"/seats/": ("late", 1.0), "/tries": ("slow", 10.0)}
+        cluster.fault = lambda write: next((faults.pop(each) for each in faults if each in write), None)
         await race()
         await asyncio.sleep(5)
         assert await contents(seats) == {}
+
+
+def failing_once(code: Code) -> Code:
+    """Return what runs `code`, and fails after the first time."""
+    errors = [ConnectionError("only this once")]
+
+    async def attempt() -> None:
+        await code()
+        if errors:
+            raise errors.pop()
+
+    return attempt
+
+
+@pytest.mark.parametrize("item", [str, lambda name: {"name": name}], ids=["text", "a dict"])
+@virtual
+async def test_once_gives_each_task_its_own_value_in_any_order(item: Callable[[str], Any]) -> None:
+    app = App("prices")
+    prices, names = app.map("prices", str), ["tea", "milk", "rum"]
+
+    async def quote(name: str) -> None:
+        wanted = item(name)
+        await prices.put(name, await once(lambda: f"the price of {wanted}"))
+
+    async def code() -> None:
+        names.reverse()
+        await asyncio.gather(*map(quote, names))
+
+    run = hosted(app, "step", failing_once(code))
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await contents(prices) == {name: f"the price of {item(name)}" for name in names}
+        assert not await app.declared(Workflow)["work"].find("parked", "running", "failed")
+
+
+@pytest.mark.parametrize("how", ["a slow parent", "a cache of a call"])
+@virtual
+async def test_deterministic_code_does_not_diverge(how: str) -> None:
+    app = App("fine")
+    done, cache, ends = app.counter("done"), list[int](), list[None]()
+
+    @app.service
+    class Rates:
+        async def rate(self) -> int:
+            return 2
+
+    async def child() -> None:
+        await done.add("child")
+        await asyncio.sleep(30)
+        await done.add("child")
+
+    async def code() -> None:
+        if how == "a slow parent":
+            task = asyncio.create_task(child())
+            await asyncio.sleep(0.1)
+            await asyncio.sleep(15 if not ends else 45)
+            await done.add("parent")
+            await task
+        else:
+            if not cache:
+                cache.append(await app.client(Rates).rate())
+            await done.add("parent", cache[0])
+        ends.append(None)
+
+    run = hosted(app, "step", failing_once(code))
+    async with Cluster(app, nodes=1):
+        await run()
+        await asyncio.sleep(60)
+        assert len(ends) == 2
+        assert await done.get("parent") == (1 if how == "a slow parent" else 2)
+
+
+@virtual
+async def test_a_method_that_has_answered_does_not_run_again_after_a_crash() -> None:
+    app = App("orders")
+    orders, ended = app.map("orders", int), list[str]()
+
+    @app.service
+    class Orders:
+        async def create(self) -> str:
+            await orders.put(key := uuid4().hex, 1)
+            return key
+
+    async def code() -> None:
+        key = await app.client(Orders).create()
+        await asyncio.sleep(70)
+        ended.append(key)
+
+    run = hosted(app, "step", code)
+    async with FaultyCluster(app, nodes=1) as cluster:
+        await run()
+        await cluster.replace()
+        await asyncio.sleep(100)
+        assert [*await contents(orders)] == ended
+
+
+@pytest.mark.parametrize("kind", ["message", "handler"])
+@virtual
+async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str) -> None:
+    app = App("secrets")
+
+    async def code() -> None:
+        await once(lambda: "the token")
+        stored.append(await once(everything))
+
+    async def everything() -> bytes:
+        return b"".join(entry.value for entry in await read_all(cluster.store, "secrets/"))
+
+    stored = list[bytes]()
+    run = hosted(app, kind, code, encrypt=EncryptionKeys("k" * 43 + "="))
+    async with FaultyCluster(app, nodes=1) as cluster:
+        await run()
+        assert b"the value of once" in stored[0]
+        assert b"the token" not in stored[0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -137,3 +138,11 @@ def test_json_never_shows_a_number_that_it_lacks_as_null(value: float) -> None:
     assert codec.encode_json({"a": None, "b": 1.5}) == b'{"a":null,"b":1.5}'
     with pytest.raises(ValueError, match="not JSON compliant"):
         codec.encode_json({"a": value})
+
+
+def test_a_collection_may_hold_an_enum_of_numbers() -> None:
+    color = enum.Enum("color", "RED GREEN")
+    codec = codec_for(list[color])
+    assert codec.validate([color.GREEN]) == [color.GREEN]
+    with pytest.raises(InvalidArgument, match="not a valid"):
+        codec.validate([7])

@@ -29,17 +29,29 @@ _FRAMES = 8
 class Branch:
     """One task of an execution."""
 
-    __slots__ = ("children", "created", "in_step", "name", "parent")
+    __slots__ = ("children", "created", "groups", "in_step", "name", "parent", "task")
 
     def __init__(self, name: str, parent: Branch | None) -> None:
         self.name: str = name
         self.parent: Branch | None = parent
+        self.task: ref[asyncio.Future[Any]] | None = None
+        self.groups: tuple[Any, ...] = ()
+        """The task groups that it may still be in."""
         self.created: int = 0
         """How many tasks it has created."""
         self.children: int = 0
         """How many of them are still running."""
         self.in_step: bool = False
         """Whether Coterie is working for it. The tasks that it creates meanwhile are no branches."""
+
+    @property
+    def joins(self) -> bool:
+        """Whether it certainly waits for tasks that it has created, and not for something else."""
+        awaited = getattr(self.task and self.task(), "_fut_waiter", None)
+        is_join = isinstance(awaited, asyncio.Task) or hasattr(awaited, "_children")  # That is a `gather`.
+        return self.children > 0 and (
+            is_join or any(vars(each)["_exiting"] and _has_tasks(each) for each in self.groups)
+        )
 
 
 class Branches:
@@ -48,7 +60,6 @@ class Branches:
     def __init__(self) -> None:
         self.root: Branch = Branch("", None)
         self.running: dict[str, Branch] = {"": self.root}
-        self._owner: ref[asyncio.Task[Any]] | None = None
         self._of_task: dict[asyncio.Future[Any] | None, Branch] = {}
         self.on_change: Callable[[], None] = lambda: None
         """Called when one begins or ends."""
@@ -56,13 +67,13 @@ class Branches:
     def current(self) -> Branch:
         """Return the branch of the running code."""
         task = asyncio.current_task()
-        if self._owner is None and task is not None:  # No branch can be here before the root.
-            self._owner = ref(task)
+        if self.root.task is None and task is not None:  # No branch can be here before the root.
+            self.root.task = ref(task)
         return self._of_task.get(task, self.root)
 
     def interrupt(self) -> None:
         """Raise `CancelledError` where the root waits, without asking its task to end."""
-        if self._owner is not None and (task := self._owner()) is not None and task.cancel():
+        if isinstance(task := self.root.task and self.root.task(), asyncio.Task) and task.cancel():
             task.uncancel()
 
     def add(self, task: asyncio.Future[Any]) -> None:
@@ -74,12 +85,17 @@ class Branches:
             task.add_done_callback(self._of_task.pop)
             return
         branch = self._of_task[task] = Branch(f"{parent.name}.{parent.created}", parent)
-        self.running[branch.name] = branch
+        self.running[branch.name], branch.task = branch, ref(task)
         parent.created += 1
         parent.children += 1
         task.add_done_callback(self._remove)
-        if sys.version_info < (3, 13) and (group := _creating_group()) is not None:
-            task.add_done_callback(partial(_take_cancel_back, group))
+        if (group := _creating_group()) is not None:
+            parent.groups = (
+                *(each for each in parent.groups if each is not group and _has_tasks(each)),
+                group,
+            )
+            if sys.version_info < (3, 13):
+                task.add_done_callback(partial(_take_cancel_back, group))
         self.on_change()
 
     def _remove(self, task: asyncio.Future[Any]) -> None:
@@ -110,6 +126,10 @@ def _creating_group() -> Any:
         if frame.f_code is asyncio.TaskGroup.create_task.__code__:
             return frame.f_locals["self"]
     return None
+
+
+def _has_tasks(group: Any) -> bool:
+    return bool(vars(group)["_tasks"])
 
 
 def _take_cancel_back(group: Any, task: asyncio.Future[Any]) -> None:

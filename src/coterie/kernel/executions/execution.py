@@ -12,11 +12,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import Any, NamedTuple, Self, TypeVar
 
+from msgspec.structs import replace
+
 from ...errors import Conflict, CoterieError, Diverged, Fenced, LeaseLost, Outcome, Unavailable, outcome_of
-from ...ports.context import Caller, current
+from ...ports.context import CURRENT, Caller, current
 from ...ports.store import Commit, Store
 from .branches import Branch, Branches
 from .journal import Journal, Payloads
@@ -41,6 +43,8 @@ _GRACE_S = 5.0
 """How long code may go on after its attempt has stopped. It may retry for ever, or wait for a dead task."""
 _REFUSAL_S = 0.01
 """How long each of its steps takes meanwhile, so that a loop without a pause does not block the node."""
+_UNSTORED_S = 0.1
+"""How long the reply to a call waits for the next effect, before it gets a commit of its own."""
 _RECORD_BYTES = 100
 """About how much memory a record takes beside its name and its answer."""
 
@@ -99,6 +103,8 @@ class Execution:
         self._stopped: BaseException | None = None
         self.has_left: bool = False
         """Whether the code has returned or raised. Until then, a stop interrupts it."""
+        self._will_store = False
+        self._storing: asyncio.Task[None] | None = None
         self._warned = False
         self._seen_bytes = self._bytes = 0
         self._broken: list[Section] = []
@@ -131,7 +137,7 @@ class Execution:
         """Return what `work` returns. An error that `is_final` ends the execution, just as a result does."""
         await self.load()
         if self.pages.records and not self.repeatable:
-            self._replay = Replay(self.pages.records, self.branches)
+            self._replay = Replay(self.pages.records, self.branches, self.pages.changed)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
         try:
             result = await work()
@@ -259,30 +265,51 @@ class Execution:
             self._seen_bytes += _size_of(record)
             if self._seen_bytes <= _MAX_SEEN_BYTES:
                 self.pages.records.append(record)
+        if record.kind is not RecordKind.READ and not self._will_store:
+            self._will_store = True
+            asyncio.get_running_loop().call_later(_UNSTORED_S, self._store_replies_soon)
+
+    def _store_replies_soon(self) -> None:
+        if not self.has_left and self._stopped is None:
+            context = copy_context()
+            context.run(CURRENT.set, replace(current(), execution=None))  # The task is no branch.
+            self._storing = asyncio.create_task(self._store_replies(), context=context)
+
+    async def _store_replies(self) -> None:
+        """Store the replies of calls with an effect, so that a crash does not run their methods again."""
+        with suppress(CoterieError):  # Then they wait for the next effect, or the attempt has stopped.
+            async with self._turn:
+                self._will_store = False
+                await self.pages.survey()
+                if self.pages.has_unstored_effect and not self.has_left:
+                    await self._append((), Commit(), self.pages.journal.store.commit, "a reply")
 
     async def commit(self, records: tuple[Record, ...], commit: Commit, send: Send) -> int:
         """Make an effect, and store `records` with it. Raises `Conflict` only for the checks of `commit`."""
         async with self._turn:
-            self._check()
-            self._check_size(records[-1].name)
-            if self._before_effect is not None:
-                await self._before_effect()
-            self.has_written = True
-            conditions = self.pages.next_conditions()  # The owner's checks may change meanwhile.
-            try:
-                version = await self.pages.append(records, commit, send)
-            except BaseException as error:
-                if outcome_of(error) is Outcome.UNKNOWN:
-                    self.in_doubt = True
-                    self.pages.journal.on_doubt()
-                    self.stop(error if isinstance(error, CoterieError) else _abandoned(records[-1].name))
-                elif isinstance(error, Conflict):
-                    await self.explain(error, conditions)
-                raise
-            self._seen_bytes = 0
-            for record in records:
-                self._note(record)
-            return version
+            return await self._append(records, commit, send, records[-1].name)
+
+    async def _append(self, records: tuple[Record, ...], commit: Commit, send: Send, name: str) -> int:
+        self._check()
+        self._check_size(name)
+        if self._before_effect is not None:
+            await self._before_effect()
+        self.has_written = True
+        conditions = self.pages.next_conditions()  # The owner's checks may change meanwhile.
+        try:
+            version = await self.pages.append(records, commit, send)
+        except BaseException as error:
+            if outcome_of(error) is Outcome.UNKNOWN:
+                self.in_doubt = True
+                self.pages.journal.on_doubt()
+                self.stop(error if isinstance(error, CoterieError) else _abandoned(name))
+            elif isinstance(error, Conflict):
+                await self.explain(error, conditions)
+            raise
+        self._seen_bytes = 0
+        for record in records:
+            self._note(record)
+        return version
 
     async def explain(self, refusal: Conflict, conditions: Commit) -> None:
         """Stop if `conditions` are why a commit was refused, and raise what the code should see instead."""

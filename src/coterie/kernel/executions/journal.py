@@ -13,6 +13,7 @@ from typing import Protocol
 import msgspec
 
 from ...ports.codec import record_decoder
+from ...ports.codec.encryption import EncryptionKeys
 from ...ports.store import ABSENT, Check, Commit, Fence, Put, Store
 from ..reading import read_all
 
@@ -86,7 +87,8 @@ class Journal:
     """The records under `prefix` in the Store, for the node that owns them.
 
     `lease` returns the lease for a new record; without it, the owner has to delete them. `new` says that
-    there are certainly no records yet. `payloads` says how results are kept.
+    there are certainly no records yet. `payloads` says how results are kept. With `encrypt`, the work is
+    about encrypted data, so what it learns from outside is encrypted too.
 
     `on_doubt` is called when an effect's commit gets no answer. An owner that outlives the execution must
     then change its checks before it deletes the pages, or that commit could still land afterwards.
@@ -101,12 +103,14 @@ class Journal:
         lease: Callable[[], Awaitable[int]] = _no_lease,
         new: bool = False,
         payloads: Payloads | None = None,
+        encrypt: EncryptionKeys | None = None,
         on_doubt: Callable[[], None] = lambda: None,
     ) -> None:
         self.store: Store = store
         self.prefix: str = prefix
         self.owner: Owner = owner
         self.lease: Callable[[], Awaitable[int]] = lease
+        self.encrypt: EncryptionKeys | None = encrypt
         self.on_doubt: Callable[[], None] = on_doubt
         self.keys: set[str] = set()
         """The keys of all records and pages that there may be in the Store."""

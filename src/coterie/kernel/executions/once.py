@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
+from functools import partial
+from types import FunctionType, MethodType
 from typing import Any, TypeVar, overload
 from uuid import UUID
 
@@ -14,8 +17,9 @@ import msgspec
 
 from ...errors import InvalidArgument
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
+from ...ports.codec.immutable import is_immutable
 from ...ports.store import Commit
-from .records import Ask
+from .records import Ask, digest_of
 from .steps import RecordedStep, recording, within_scope
 
 __all__ = ["once"]
@@ -44,15 +48,17 @@ async def once(function: Callable[[], Any], /) -> Any:
     """
     if (execution := recording()) is None:
         return await _called(function)
-    name = f"once {getattr(function, '__qualname__', type(function).__name__).rpartition('.')[2]}"
-    commit = execution.pages.journal.store.commit
+    plain = getattr(function, "func", function)
+    name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
+    commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
+    digest = digest_of(_given(function, in_branch=execution.branches.current().parent is not None))
     # What the function is given may come from earlier reads, so those are final before it runs.
-    async with RecordedStep(execution, Ask(name)) as step:
+    async with RecordedStep(execution, Ask(name, digest, keys)) as step:
         if step.record is None and not execution.pages.is_final:
             await step.commit(Commit(), commit)
         elif step.record is None:
             await step.saw(b"")
-    async with RecordedStep(execution, Ask(f"the value of {name}")) as step:
+    async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys)) as step:
         if step.record is not None:
             return _decoded(function, step.answer)
     with within_scope(None):
@@ -60,6 +66,34 @@ async def once(function: Callable[[], Any], /) -> Any:
     async with step:
         await step.commit(Commit(), commit, encoded)
     return _decoded(function, encoded)
+
+
+def _given(function: object, *, in_branch: bool) -> list[bytes]:
+    """Return digests of what a function has captured, so that no item of a loop gets the value of another.
+
+    What can change may be state that the function keeps, and not an item. Records and dicts count all the
+    same `in_branch`, since tasks may come in another order each time.
+    """
+    values: list[object] = []
+    if isinstance(function, partial):
+        values, function = [*function.args, *function.keywords.values()], function.func
+    if isinstance(function, MethodType):
+        values, function = [*values, function.__self__], function.__func__
+    if isinstance(function, FunctionType):
+        values += function.__defaults__ or ()
+        changed = {each.argval for each in dis.get_instructions(function) if each.opname == "STORE_DEREF"}
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable has no value yet.
+                values += [] if name in changed else [cell.cell_contents]
+    return [
+        digest_of(each)
+        for each in values
+        if _is_fixed(each) or (in_branch and not isinstance(each, list | set))
+    ]
+
+
+def _is_fixed(value: Any) -> bool:
+    return all(map(_is_fixed, value)) if isinstance(value, tuple | frozenset) else is_immutable(type(value))
 
 
 async def _called(function: Callable[[], Any]) -> Any:

@@ -69,7 +69,8 @@ class Pages:
         """Those of all entries that the Store may have. `survey` adds those of callees."""
         self._stored = 0  # How many of the records are in the Store.
         self._number = 0
-        self._changed: set[str] = set()  # The keys of the calls that are known to have had an effect.
+        self.changed: set[str] = set()
+        """The keys of the calls that are known to have had an effect."""
         self._lease: int | None = None
         self._tries_version = ABSENT
 
@@ -83,7 +84,12 @@ class Pages:
     @property
     def have_effects(self) -> bool:
         """Whether any record counts as an effect, as far as the last `survey` has shown."""
-        return up_to_last_effect(self.records, self._changed) > 0
+        return up_to_last_effect(self.records, self.changed) > 0
+
+    @property
+    def has_unstored_effect(self) -> bool:
+        """Whether the reply to a call with an effect is only in memory, as far as `survey` has shown."""
+        return up_to_last_effect(self.records, self.changed) > self._stored
 
     def conditions(self, *more: Check) -> Commit:
         """Return a commit that succeeds for as long as this attempt may have effects."""
@@ -125,7 +131,7 @@ class Pages:
         for entry in entries:
             self._note(entry.key)
             if "/" in entry.key[len(self.prefix) :] and read_record(entry.value).name == EFFECT:
-                self._changed.add(self._head(entry.key))
+                self.changed.add(self._head(entry.key))
         return entries
 
     async def append(self, added: Sequence[Record], commit: Commit, send: Send) -> int:
@@ -147,7 +153,7 @@ class Pages:
     async def trim(self) -> None:
         """After a failed attempt, store the replies that count, and delete what follows the last effect."""
         await self.survey()
-        kept = up_to_last_effect(self.records, self._changed)
+        kept = up_to_last_effect(self.records, self.changed)
         dropped, self.records = self.records[kept:], self.records[:kept]
         pages = [self._key(page) for page in sorted({each.page for each in dropped} - {0}, reverse=True)]
         if pages:

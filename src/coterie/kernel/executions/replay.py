@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from ...errors import Diverged
@@ -25,7 +25,7 @@ END = Ask("end")
 _PATIENCE_S = 600.0
 """How long a replay waits for a branch that is busy elsewhere. It may be waiting for one that waits here."""
 _PARENT_PATIENCE_S = 10.0
-"""The same for a branch whose tasks all wait here. Most likely it is waiting for them."""
+"""The same for a branch that joins tasks which all wait here. Only a timeout of its own could wake it."""
 _ERROR_PATIENCE_S = 1.0
 """The same before it diverges. An error of the record's branch may be on its way up, to end the attempt."""
 _TURNS = 4
@@ -39,11 +39,23 @@ class _Waiter(NamedTuple):
 
 
 class Replay:
-    """The records that the code has yet to ask for. `run` delivers them."""
+    """The records that the code has yet to ask for. `run` delivers them.
 
-    def __init__(self, records: Iterable[Record], branches: Branches) -> None:
+    `changed` has the keys of the calls that have had an effect.
+    """
+
+    def __init__(self, records: Iterable[Record], branches: Branches, changed: Collection[str]) -> None:
         self.unmatched: deque[Record] = deque(records)
         self.is_over: bool = False
+        replies = {each.name: each for each in self.unmatched if each.name.startswith(REPLY_TO)}
+        self._mere_replies = {
+            key: reply
+            for name, reply in replies.items()
+            if (key := name.removeprefix(REPLY_TO)) not in changed
+        }
+        """Those of the calls that have changed nothing, by key."""
+        self._latest: dict[str, _Waiter] = {}
+        """By the name of a branch, what it has asked for last."""
         self._branches = branches
         self._changed = asyncio.Event()
         branches.on_change = self._changed.set
@@ -63,7 +75,7 @@ class Replay:
     async def take(self, ask: Ask, branch: Branch) -> Record | None:
         """Return the record for `ask` when its turn has come, or None when the replay is over without one."""
         answer: asyncio.Future[Record | None] = asyncio.get_running_loop().create_future()
-        self._waiters[answer] = _Waiter(branch, ask, answer)
+        self._waiters[answer] = self._latest[branch.name] = _Waiter(branch, ask, answer)
         self._changed.set()
         try:
             return await answer
@@ -95,6 +107,10 @@ class Replay:
             if self.is_over:
                 return True
             self._changed.clear()
+            usual = self._latest.get(record.branch)
+            if usual is not None and not usual.answer.done() and usual.ask.matches(record):
+                usual.answer.set_result(record)
+                break
             waiters = [each for each in self._waiters.values() if not each.answer.done()]
             waiting = {each.branch for each in waiters}
             takers = [each for each in waiters if each.ask.matches(record)]
@@ -106,9 +122,10 @@ class Replay:
                 break
             busy = any(not each.children and each not in waiting for each in self._branches.running.values())
             if may_come or (patient and busy):
-                await wait_at_most(self._changed, _PATIENCE_S if busy else _PARENT_PATIENCE_S)
-            elif record.kind is RecordKind.READ and not record.name.startswith(REPLY_TO):
-                break  # The code has no need for this read, perhaps because it has a cache.
+                is_joining = not busy and own is not None and own.joins
+                await wait_at_most(self._changed, _PARENT_PATIENCE_S if is_joining else _PATIENCE_S)
+            elif self._pass_over(record):
+                break
             elif patient and self._branches.root.created:
                 await wait_at_most(self._changed, _ERROR_PATIENCE_S)
             else:
@@ -116,6 +133,13 @@ class Replay:
             patient = self._changed.is_set() or not waiters  # If nobody waits, the code is merely slow.
         self.unmatched.popleft()
         return True
+
+    def _pass_over(self, record: Record) -> bool:
+        """Return whether the code may do without a record: that of a read, for which it may have a cache."""
+        if record.kind is RecordKind.INTENT and (reply := self._mere_replies.get(record.answer.decode())):
+            self.unmatched.remove(reply)
+            return True
+        return record.kind is RecordKind.READ and not record.name.startswith(REPLY_TO)
 
     async def _let_code_run(self) -> None:
         for _ in range(_TURNS if self._branches.root.created else 1):

@@ -113,7 +113,7 @@ class ActorSpec:
         self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
         self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
         self.repeatable: bool = options.get("repeatable", False)
-        self._encrypt = options.get("encrypt")
+        self.encrypt: EncryptionKeys | None = options.get("encrypt")
         self.per_tenant: bool = options.get("per_tenant", False)
         self.hooks: frozenset[str] = actor.hooks
         self._methods: dict[str, Method] = {}
@@ -174,7 +174,7 @@ class ActorSpec:
         vars(stub).update({name: mark for name, mark in marks if name.startswith("__coterie_")})
         if (rule := rule_of(self.cls, method.name)) is not None:
             stub.__coterie_allow__ = rule
-        stub.__coterie_encrypt__ = self._encrypt
+        stub.__coterie_encrypt__ = self.encrypt
         own = [inspect.Parameter(each.name, kind, default=each.default) for each in spec.parameters]
         stub.__signature__ = inspect.Signature([*(inspect.Parameter(n, kind) for n in ("self", KEY)), *own])
         stub.__annotations__ = {KEY: str, **{p.name: p.type for p in spec.parameters}, "return": spec.returns}

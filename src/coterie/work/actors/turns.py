@@ -141,7 +141,14 @@ class Turn(msgspec.Struct, eq=False, gc=False):
             resources, results = self.actor.resources, self.actor.resources.runtime.results
             prefix, owner = resources.spec.keys.journal(self.id), self.actor.partition.owner
             self.execution = Execution(
-                Journal(resources.store, prefix, owner=owner, payloads=results, on_doubt=owner.doubt),
+                Journal(
+                    resources.store,
+                    prefix,
+                    owner=owner,
+                    payloads=results,
+                    encrypt=resources.spec.encrypt,
+                    on_doubt=owner.doubt,
+                ),
                 prefix,
                 new=new,
                 repeatable=resources.spec.repeatable or not (self.replies or self.is_stored),
