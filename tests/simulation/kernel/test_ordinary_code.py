@@ -32,6 +32,7 @@ from coterie import (
     once,
     sleep,
     step,
+    wait_for,
 )
 from coterie.kernel import read_all
 from coterie.testing import Cluster
@@ -399,3 +400,24 @@ async def test_what_encrypted_work_learns_from_outside_is_not_readable(kind: str
         await run()
         assert b"the value of once" in stored[0]
         assert b"the token" not in stored[0]
+
+
+@virtual
+async def test_a_run_that_is_retried_takes_a_signal_with_the_same_id_again() -> None:
+    app = App("again")
+    go = app.signal("go", int)
+
+    @app.workflow
+    async def twice() -> int:
+        return await wait_for(go) + await wait_for(go)
+
+    async with Cluster(app, nodes=1):
+        run = await twice.start()
+        await run.signal(go, 1, id="first")
+        await asyncio.sleep(5)
+        await run.cancel()
+        await asyncio.sleep(5)
+        await run.retry()
+        await run.signal(go, 1, id="first")
+        await run.signal(go, 2)
+        assert await asyncio.wait_for(run.result(), 60) == 3

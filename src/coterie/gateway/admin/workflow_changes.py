@@ -15,6 +15,7 @@ from ...errors import Conflict, CoterieError, InvalidArgument, NotFound, Overloa
 from ...kernel import Declarations, Runtime
 from ...work.workflows import Head, Runs, Signal, Status
 from ...work.workflows.history import Filter, find_runs, fork, restart, runs_in_pages, terminate
+from ...work.workflows.updates import Update
 from .registry import PROGRESS, Cli, action
 from .text import counted
 from .values import Json
@@ -143,6 +144,8 @@ def _signalling(app: Declarations, name: str, value: str) -> Change:
         near = most_similar(name, signals)
         there = f"did you mean {near}?" if near else f"there are: {', '.join(signals) or 'none'}"
         raise NotFound(f"the app {app.name!r} declares no signal {name!r}", hint=there)
+    if isinstance(declared, Update):
+        raise InvalidArgument(f"{name!r} has an answer", hint="send it from code: `await run.update(...)`")
     message = declared.message(declared.codec.decode_json(value))
 
     async def act(runs: Runs, path: str) -> str:

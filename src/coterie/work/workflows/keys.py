@@ -72,8 +72,8 @@ class Keys:
         return f"{self.all}signal/{path}/"
 
     def receipt(self, head: Head, signal: str, id_: str) -> str:
-        """Return the key of the receipt for a signal. An earlier run with the same id had other keys."""
-        which = hashlib.blake2b(f"{head.created}/{signal}/{id_}".encode(), digest_size=16)
+        """Return the key of the receipt for a signal. A retry, or a later run with this id, has others."""
+        which = hashlib.blake2b(f"{head.created}/{head.retries}/{signal}/{id_}".encode(), digest_size=16)
         return f"{self.all}receipt/{head.path}/{which.hexdigest()}"
 
     def queue(self, name: str) -> str:

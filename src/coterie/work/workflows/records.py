@@ -167,6 +167,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """When a node took it for the first time, or when its last turn began."""
     turn: int = 0
     """How often it has restarted with a new journal, by `continue_as_new` or `retry`."""
+    retries: int = 0
+    """How many of those turns were retries."""
     patches: tuple[str, ...] = ()
     """Those of the workflow when the run began."""
     attributes: Mapping[str, str] = {}

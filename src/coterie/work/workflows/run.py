@@ -360,7 +360,12 @@ class Run(OwnedRun, Player):
     ) -> StepRecord:
         """Record a step's last error for the body, or raise `Stuck` if it needs a person."""
         failure = verdict.error
-        if isinstance(failure, Diverged) or verdict.tries.deaths:
+        if isinstance(failure, Diverged):
+            raise Stuck(
+                f"the step {call.name!r} cannot go on: {_text(failure)}. If no change of the code can make "
+                "it match, `coterie workflows restart` lets it begin anew"
+            ) from failure
+        if verdict.tries.deaths:
             raise Stuck(f"the step {call.name!r} cannot go on: {_text(failure)}") from failure
         if isinstance(failure, Parked):
             raise Stuck(f"{failure.message}. Resume that run, and then this one") from None

@@ -528,6 +528,7 @@ class Runs:
                 unread={},
                 deadline=deadline,
                 turn=head.turn + 1,
+                retries=head.retries + 1,
                 arguments=arguments,
             )
 
