@@ -27,7 +27,13 @@ import {
 const ICONS = { parked: "need", running: "dot", due: "wait", failed: "fail", cancelled: "undo", done: "ok" };
 export const STATUSES = /** @type {Status[]} */ (Object.keys(ICONS));
 /** @type {Record<string, import("./waterfall.js").Look>} */
-const LOOKS = { failed: "failed", cancelled: "waiting", undone: "outside", waited: "waiting", waits: "waiting" };
+const LOOKS = {
+  failed: "failed",
+  cancelled: "waiting",
+  undone: "outside",
+  waited: "waiting",
+  waits: "waiting",
+};
 const LEGEND = {
   work: "step",
   outside: "undo",
