@@ -23,6 +23,7 @@ from ..state.strong.two_phase import prefix_of
 from ..work.workflows import Runner, Runs, Signal, Status, Workflow
 from ..work.workflows.history import Filter, find_runs
 from ..work.workflows.options import Options
+from ..work.workflows.updates import Update
 from .cluster import Cluster
 
 __all__ = ["run_workflow"]
@@ -228,7 +229,9 @@ class _Trial(Cluster):
             if unsent:
                 signal, value = unsent.pop(0)
                 with suppress(Conflict):  # The run has ended without it.
-                    await self._outside(runner).signal(path, signal.message(value))
+                    await self._outside(runner).signal(
+                        path, signal.message(signal.request(value) if isinstance(signal, Update) else value)
+                    )
                 continue
             # A run that waits for a child is not due, but the child may be.
             for waiting in due:

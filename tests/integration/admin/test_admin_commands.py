@@ -38,6 +38,8 @@ def sample(tp: types.Type, text: str) -> object:
         return sample(tp.type, text)
     if isinstance(tp, types.UnionType):
         return sample(tp.types[0], text)
+    if isinstance(tp, types.LiteralType):
+        return tp.values[0]
     return {
         types.StrType: text,
         types.BoolType: True,

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
@@ -20,8 +21,11 @@ from coterie import (
     EncryptionKeys,
     InvalidArgument,
     Overloaded,
+    Parked,
+    Policy,
     StrongMap,
     TimedOut,
+    Transaction,
     Unavailable,
     Workflow,
     as_tenant,
@@ -421,3 +425,153 @@ async def test_a_run_that_is_retried_takes_a_signal_with_the_same_id_again() -> 
         await run.signal(go, 1, id="first")
         await run.signal(go, 2)
         assert await asyncio.wait_for(run.result(), 60) == 3
+
+
+@dataclass
+class Order:
+    lines: dict[int, int] = field(default_factory=dict[int, int])
+    buyer: str = field(default_factory=lambda: BUYERS[0])
+
+
+BUYERS = ["ada"]
+
+
+@pytest.mark.parametrize("what", ["keys that are numbers", "a varying default", "a captured map"])
+@virtual
+async def test_an_effect_is_not_taken_for_a_similar_one(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = App("similar")
+    maps, names = {name: app.map(name, int) for name in "ab"}, ["a", "b"]
+
+    @app.service
+    class Shipping:
+        async def ship(self, order: Order) -> None:
+            name = "ab"[min(order.lines)] if order.lines else order.buyer
+            await maps[name].update("times", lambda count: (count or 0) + 1)
+
+    async def count_in(counts: StrongMap[int]) -> None:
+        @app.transactional
+        async def count(txn: Transaction) -> None:
+            txn.put(counts, "times", await txn.get(counts, "times", 0) + 1)
+
+        await count()
+
+    async def code() -> None:
+        for name in tuple(names):
+            monkeypatch.setitem(globals(), "BUYERS", [name])
+            if what == "a captured map":
+                await count_in(maps[name])
+            else:
+                await shipping.ship(
+                    Order() if what == "a varying default" else Order({"ab".index(name): 1}, "")
+                )
+            if names[0] == "a":
+                names.reverse()
+                raise ConnectionError("only this once")
+
+    shipping, run = app.client(Shipping), hosted(app, "step", code)
+    async with Cluster(app, nodes=1):
+        await run()
+        assert await maps["a"].get("times") == 1
+
+
+class Refused(Exception):
+    def __init__(self, *, status: int) -> None:
+        super().__init__("refused")
+        self.status = status
+
+
+@virtual
+async def test_a_replay_sees_caught_errors_tokens_and_results_as_they_were() -> None:
+    app = App("again")
+    numbers, seen, statuses = app.map("numbers", int), list[object](), itertools.count(500)
+
+    async def ask() -> int:
+        raise Refused(status=next(statuses))
+
+    @app.transactional
+    async def untyped(txn: Transaction):
+        txn.put(numbers, "untyped", 1)
+        return Order(), {1}
+
+    @app.transactional
+    async def fill(txn: Transaction, found: list[int]) -> None:
+        found[:] = [await txn.get(numbers, "filled", 0)]
+        txn.put(numbers, "filled", found[0] + 1)
+
+    async def code() -> None:
+        with pytest.raises(Refused) as caught:
+            await once(ask)
+        async with app.lock("lock") as lease:
+            await numbers.put("token", lease.token, fence=lease)
+        await fill(found := list[int]())
+        seen.append((caught.value.status, lease.token, found, await untyped()))
+
+    run = hosted(app, "step", failing_once(code))
+    async with Cluster(app, nodes=1):
+        await run()
+        assert seen == [(500, await numbers.get("token"), [0], (Order(), {1}))] * 2
+
+
+@virtual
+async def test_a_step_returns_the_type_of_its_method_or_is_refused() -> None:
+    app = App("types")
+    orders = app.map("orders", Order)
+
+    @app.actor
+    class Cart(Actor[int]):
+        async def order(self) -> Order:
+            return Order()
+
+    @app.service
+    class Shop:
+        @idempotent(by_nature=True)
+        async def order(self) -> Order:
+            await asyncio.sleep(1000)
+            raise AssertionError
+
+    @fallback(app.client(Shop, policy=Policy(timeout_s=1)).order)
+    async def usual() -> Order:
+        return Order()
+
+    @app.workflow
+    async def typed() -> bool:
+        return await step(app.client(Cart).for_key("a").order) == await step(usual) == Order()
+
+    @app.workflow
+    async def untyped() -> None:
+        await step(orders.get, "it")
+
+    async with Cluster(app, nodes=1):
+        assert await asyncio.wait_for(typed(), 100)
+        await orders.put("it", Order())
+        with pytest.raises(Parked, match="its Order would come back changed"):
+            await untyped()
+
+
+@pytest.mark.parametrize("how", ["actor", "map", "lambda"])
+@virtual
+async def test_a_body_that_now_steps_to_another_target_is_parked(how: str) -> None:
+    app = App("targets")
+    maps, names = {name: app.map(name, int) for name in "ab"}, ["a"]
+
+    @app.actor
+    class Cart(Actor[int]):
+        async def add(self, _key: str, _count: int) -> None: ...
+
+    @app.workflow
+    async def work() -> None:
+        name = names[0]
+        functions: dict[str, Any] = {
+            "actor": app.client(Cart).for_key(name).add,
+            "map": maps[name].put,
+            "lambda": lambda key, count: maps[name].put(key, count),  # noqa: PLW0108
+        }
+        await step(functions[how], "key", 1)
+        await sleep(400)
+
+    async with Cluster(app, nodes=1):
+        run = await work.start()
+        await asyncio.sleep(200)
+        names[0] = "b"
+        with pytest.raises(Parked, match="had other arguments"):
+            await run.result()

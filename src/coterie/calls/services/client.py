@@ -22,7 +22,17 @@ from .recording import call_in_scope, stream_in_scope
 from .spec import MethodSpec, ServiceSpec
 from .tracing import calling, span_name, traced_call, traced_items
 
-__all__ = ["ClientMethod", "ClientSpec", "client_method", "make_client", "quorum", "send_call", "with_key"]
+__all__ = [
+    "ClientMethod",
+    "ClientSpec",
+    "called_by",
+    "client_method",
+    "describe_with",
+    "make_client",
+    "quorum",
+    "send_call",
+    "with_key",
+]
 
 S = TypeVar("S")
 _HOOK = "__coterie_quorum__"
@@ -71,14 +81,23 @@ class ClientMethod(NamedTuple):
 
 def client_method(method: object) -> ClientMethod:
     """Return what `method` calls. Raises `InvalidConfiguration` unless it is a client's, with one result."""
-    describe = getattr(method, _METHOD, None)
-    if describe is None or not inspect.ismethod(method):
+    if (found := called_by(method)) is None:
         raise InvalidConfiguration(
             f"a fallback is for a method of a client that is no stream and has no quorum, not {method!r}",
             hint="for instance fallback(app.client(Prices).quote)",
         )
-    found: ClientMethod = describe(method.__self__)
     return found
+
+
+def called_by(method: object) -> ClientMethod | None:
+    """Return what `method` calls, or None unless it is a client's, with one result."""
+    describe: Callable[[object], ClientMethod] | None = getattr(method, _METHOD, None)
+    return describe(method.__self__) if describe is not None and inspect.ismethod(method) else None
+
+
+def describe_with(function: object, describe: Callable[[Any], ClientMethod]) -> None:
+    """Let `called_by` know a method by what `describe` returns for its object."""
+    setattr(function, _METHOD, describe)
 
 
 def with_key(client: object, name: str) -> Callable[..., Any]:
@@ -88,7 +107,8 @@ def with_key(client: object, name: str) -> Callable[..., Any]:
     def send(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return call(self.key, *args, **kwargs)
 
-    setattr(send, _METHOD, lambda self: client_method(call)._replace(leading=(self.key,)))
+    if (called := called_by(call)) is not None:
+        describe_with(send, lambda self: called._replace(leading=(self.key,)))
     return send
 
 
@@ -160,7 +180,7 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Any:
         send = functools.partial(send_call, binding, method, args, kwargs)
         return call_in_scope(binding, method, (args, kwargs), here, send)
 
-    setattr(call, _METHOD, lambda _: ClientMethod(method, bound))
+    describe_with(call, lambda _: ClientMethod(method, bound))
     return _with_signature(call, spec, method)
 
 

@@ -18,10 +18,11 @@ from ...kernel import Listener, PolicyEvent, PolicyEventKind, checked_function
 from ...kernel.executions import OUTAGES, digest_of, recorded
 from ...ports.annotations import signature_of
 from ...ports.clock import Clock
+from ...ports.codec import ENCODER, UNENCODABLE
 from ...ports.context import Call
 from ...ports.ranges import DAY_S, Range
 from .binding import ServiceBinding
-from .client import ClientMethod, client_method, send_call
+from .client import ClientMethod, client_method, describe_with, send_call
 from .recording import Standby, call_in_scope
 from .spec import MethodSpec
 
@@ -46,8 +47,9 @@ def fallback(
             return LIST_PRICES[item]
 
     The function answers in place of `Unavailable`, `Overloaded` or `DeadlineExceeded`, once the policy has
-    given up. If the call may have had an effect, the error is raised as usual. Outside of executions, a
-    method that is `@idempotent(by_nature=True)` falls back even then. `method` may come from `last_good`.
+    given up. If the call may have had an effect, the error is raised as usual. A method that is
+    `@idempotent(by_nature=True)` falls back even then; within an execution, only if it has not written to
+    Coterie. `method` may come from `last_good`.
 
     Raises `InvalidConfiguration` unless the function takes the parameters of the method.
     """
@@ -166,11 +168,17 @@ class _Declared(msgspec.Struct, frozen=True, eq=False):
             return None
         spec = self.target.spec
         named = {each.name: value for each, value in zip(spec.parameters, args, strict=False)} | kwargs
-        return (self.target.client, spec, here.principal, digest) if (digest := digest_of(named)) else None
+        try:
+            return self.target.client, spec, here.principal, digest_of(ENCODER.encode(sorted(named.items())))
+        except UNENCODABLE:
+            return None
 
     def _standby(self, error: CoterieError, last: bytes | None) -> Standby | None:
         is_safe = error.outcome is Outcome.NOT_APPLIED or _is_harmless(self.target.spec)
         return Standby(last, error) if is_safe and (last is not None or self.function is not None) else None
+
+
+describe_with(_Declared.call, lambda declared: declared.target)
 
 
 def _declared(method: object) -> _Declared:

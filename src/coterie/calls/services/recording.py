@@ -95,7 +95,7 @@ async def call_in_scope(
             await _note_error(binding, step, error)
             raise
         if isinstance(result, Standby):
-            await _note_standby(step, result)
+            await _note_standby(step, result, by_nature=method.is_by_nature)
         else:
             await step.replied(_encode(_Reply(method.result.encode(result))))
         return result
@@ -164,11 +164,14 @@ def _with_caller(binding: ServiceBinding, here: Call, caller: Caller) -> Call:
     return replace(here, metadata=replace(here.metadata or Metadata(), caller=caller))
 
 
-async def _note_standby(step: RecordedStep, standby: Standby) -> None:
+async def _note_standby(step: RecordedStep, standby: Standby, *, by_nature: bool) -> None:
     """Record that a call falls back. If any attempt may have had its effect, raise its outage instead."""
     if isinstance(step, Intent):
         if standby.error is not None and not step.had_no_effect(standby.error):
-            raise standby.error
+            pages = step.execution.pages
+            await pages.survey()
+            if not by_nature or step.is_effect or step.key in pages.changed:
+                raise standby.error
         step.withdraw()
     await step.saw(_encode(_Reply(standby.last_good, is_standby=True)))
 

@@ -20,7 +20,7 @@ Read the modules in this order. `docs/kernel.md` numbers the rules that they ref
 from .branches import follow_branches
 from .execution import Execution, Section, ownership_lost
 from .journal import GlobalTransactions, Journal, Owner, Payloads, SelfRecording, StepRecord, read_record
-from .once import once
+from .once import captured_by, once
 from .outages import MANY_OUTAGES, OUTAGES, is_cancelled, is_outage, is_panic, outage_pause_s, patiently
 from .pages import EFFECT, TRIES, Tries
 from .records import Ask, RecordKind, digest_of
@@ -74,6 +74,7 @@ __all__ = [
     "Tries",
     "begin_step",
     "called_without_effects",
+    "captured_by",
     "current_scope",
     "digest_of",
     "diverged",

@@ -221,7 +221,7 @@ class Execution:
     @property
     def has_effects(self) -> bool:
         """Whether any attempt may have had an effect. Ask after `end` or `trim`."""
-        return self.in_doubt or not self._loaded or self.pages.have_effects
+        return self.in_doubt or not self.is_loaded or self.pages.have_effects
 
     # For steps.
 
@@ -241,6 +241,11 @@ class Execution:
     def may_add(self, ask: Ask) -> bool:
         """Return whether a replay is under way in which earlier attempts have done without this read."""
         return self._replay is not None and self._replay.lacks(ask, self.branches.current())
+
+    def will_replay(self, name: str) -> bool:
+        """Return whether the running branch has yet to get a record with this name."""
+        branch, records = self.branches.current().name, () if self._replay is None else self._replay.unmatched
+        return any((each.name, each.branch) == (name, branch) for each in records)
 
     async def recall(self, ask: Ask) -> Record | None:
         """Return the record of `ask`, or None once it is certain that the operation is a new one."""

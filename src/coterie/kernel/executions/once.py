@@ -15,17 +15,19 @@ from uuid import UUID
 
 import msgspec
 
-from ...errors import InvalidArgument
+from ...errors import CoterieError, InvalidArgument
 from ...ports.codec import UNENCODABLE, Codec, codec_for, result_codec
 from ...ports.codec.immutable import is_immutable
 from ...ports.store import Commit
-from .records import Ask, digest_of
+from .records import Ask, RecordKind, digest_of
+from .replay import diverged
 from .steps import RecordedStep, recording, within_scope
 
-__all__ = ["once"]
+__all__ = ["captured_by", "once"]
 
 T = TypeVar("T")
 
+_PLAIN = (str, bytes, int, float, bool, type(None))
 _KNOWN = {each.__name__: each for each in (date, datetime, Decimal, UUID)}
 """The types that need no annotation although MessagePack does not know them: `once(uuid4)` has none."""
 
@@ -43,7 +45,8 @@ async def once(function: Callable[[], Any], /) -> Any:
 
     The value is stored before it is returned. Its type is what the function is annotated to return; without
     an annotation it must be a plain value, a date, a `Decimal` or a `UUID`, or else `InvalidArgument` is
-    raised. If the function raises, nothing is stored. The function itself may run more than once, and what it
+    raised. If the function raises, the next attempt calls it again, unless the code has caught the error and
+    had an effect: then it gets a copy of the error. The function itself may run more than once, and what it
     does through handles counts as outside. So it may catch an outage and return a fallback.
     """
     if (execution := recording()) is None:
@@ -51,7 +54,7 @@ async def once(function: Callable[[], Any], /) -> Any:
     plain = getattr(function, "func", function)
     name = f"once {getattr(plain, '__name__', type(plain).__name__)}"
     commit, keys = execution.pages.journal.store.commit, execution.pages.journal.encrypt
-    digest = digest_of(_given(function, in_branch=execution.branches.current().parent is not None))
+    digest = digest_of(captured_by(function, in_branch=execution.branches.current().parent is not None))
     # What the function is given may come from earlier reads, so those are final before it runs.
     async with RecordedStep(execution, Ask(name, digest, keys)) as step:
         if step.record is None and not execution.pages.is_final:
@@ -59,16 +62,22 @@ async def once(function: Callable[[], Any], /) -> Any:
         elif step.record is None:
             await step.saw(b"")
     async with RecordedStep(execution, Ask(f"the value of {name}", digest, keys)) as step:
-        if step.record is not None:
+        if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(function, step.answer)
-    with within_scope(None):
-        encoded = _encoded(function, await _called(function))
+    if step.record is not None:
+        raise _revived(step.answer)
+    try:
+        with within_scope(None):
+            encoded = _encoded(function, await _called(function))
+    except Exception as error:
+        await step.saw(_preserved(error))  # Like any read, that is final only if an effect follows.
+        raise
     async with step:
         await step.commit(Commit(), commit, encoded)
     return _decoded(function, encoded)
 
 
-def _given(function: object, *, in_branch: bool) -> list[bytes]:
+def captured_by(function: object, *, in_branch: bool) -> list[bytes]:
     """Return digests of what a function has captured, so that no item of a loop gets the value of another.
 
     What can change may be state that the function keeps, and not an item. Records and dicts count all the
@@ -88,12 +97,38 @@ def _given(function: object, *, in_branch: bool) -> list[bytes]:
     return [
         digest_of(each)
         for each in values
-        if _is_fixed(each) or (in_branch and not isinstance(each, list | set))
+        if not isinstance(each, bool | list | set | None) and (in_branch or _is_fixed(each))
     ]
 
 
 def _is_fixed(value: Any) -> bool:
     return all(map(_is_fixed, value)) if isinstance(value, tuple | frozenset) else is_immutable(type(value))
+
+
+def _preserved(error: Exception) -> bytes:
+    """Return the class of an error, its arguments and its attributes, as far as they are plain values."""
+    arguments = [each if isinstance(each, _PLAIN) else str(each) for each in error.args]
+    attributes = {name: each for name, each in vars(error).items() if type(each) in _PLAIN}
+    return msgspec.msgpack.encode((_name_of(type(error)), arguments, attributes))
+
+
+def _revived(preserved: bytes) -> Exception:
+    name, arguments, attributes = msgspec.msgpack.decode(preserved)
+    kinds: list[type[Exception]] = [Exception]
+    while kinds:
+        if _name_of(kind := kinds.pop()) == name:
+            error = kind.__new__(kind, *arguments)  # Its `__init__` may take anything.
+            if isinstance(error, CoterieError):
+                CoterieError.__init__(error)
+            error.args = tuple(arguments)
+            vars(error).update(attributes)
+            return error
+        kinds += kind.__subclasses__()
+    return diverged(f"a function has raised {name} in an earlier attempt, and there is no such error now")
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 async def _called(function: Callable[[], Any]) -> Any:

@@ -93,9 +93,11 @@ def current_scope() -> object:
     """Return what `Scope.scope` says for the running code."""
     here = CURRENT.get(None)
     found = None if here is None or here.execution is None else here.execution.scope()
-    if isinstance(found, Execution) and found.is_over and not found.is_stopped:
-        return None if found.repeatable else _OUTLIVED
-    return found
+    if not isinstance(found, Execution) or not (found.is_over or (found.has_left and found.is_stopped)):
+        return found
+    if not found.repeatable:
+        return _OUTLIVED
+    return found if found.is_stopped else None
 
 
 def begin_step(name: str, *arguments: object, keys: EncryptionKeys | None = None) -> Step:
@@ -395,6 +397,7 @@ class Intent(RecordedStep):
         super().__init__(execution, ask)
         self.resent: bool = False
         """Whether an earlier attempt may have sent it."""
+        self.is_effect: bool = is_effect
         self._intent = self.new_record(RecordKind.EFFECT if is_effect else RecordKind.INTENT)
 
     @property

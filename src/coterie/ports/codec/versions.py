@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import takewhile
 from types import EllipsisType
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 
@@ -186,23 +186,29 @@ def _without_defaults(value: Any) -> Any:
     if type(value) is tuple:
         return [held if type(held) in _PLAIN else _without_defaults(held) for held in value]
     if is_model(type(value)):
-        return value.model_dump(by_alias=True, round_trip=True, exclude_defaults=True)
+        dump = partial(value.model_dump, by_alias=True, round_trip=True)
+        varying = {name for name, field in type(value).model_fields.items() if _varies(field.default_factory)}
+        return _without_defaults(dump(exclude_defaults=True) | (dump(include=varying) if varying else {}))
     if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or hasattr(value, "_fields"):
         cls: Any = type(value)
         info = _described(cls)
         tag = getattr(info, "tag", None)
         given = [(field, getattr(value, field.name)) for field in info.fields]
         if getattr(info, "array_like", False) or isinstance(value, tuple):
-            while given and _is_default(*given[-1]):
+            while given and _is_fixed_default(*given[-1]):
                 given.pop()
             return [*([] if tag is None else [tag]), *(_without_defaults(held) for _, held in given)]
         shown = {} if tag is None else {info.tag_field: tag}
         further = {
-            each.encode_name: _without_defaults(held) for each, held in given if not _is_default(each, held)
+            each.encode_name: _without_defaults(held)
+            for each, held in given
+            if not _is_fixed_default(each, held)
         }
         return shown | further
     if isinstance(value, dict):
-        return {key: _without_defaults(held) for key, held in value.items()}
+        if all(type(key) is str for key in value):
+            return {key: _without_defaults(held) for key, held in value.items()}
+        return sorted(map(_without_defaults, value.items()), key=_canonical)  # The encoder sorts only text.
     if isinstance(value, list | tuple):
         return [_without_defaults(held) for held in value]
     if isinstance(value, set | frozenset):
@@ -246,6 +252,15 @@ def _note_defaults(value: Any, names: dict[str, bool]) -> None:
         names[name] = names.get(name, True) and default
     for held in inside:
         _note_defaults(held, names)
+
+
+def _varies(factory: object) -> bool:
+    """Return whether a default factory may give another value each time, as `date.today` does."""
+    return callable(factory) and not isinstance(get_origin(factory) or factory, type)
+
+
+def _is_fixed_default(field: msgspec.inspect.Field, held: Any) -> bool:
+    return not _varies(field.default_factory) and _is_default(field, held)
 
 
 def _is_default(field: msgspec.inspect.Field, held: Any) -> bool:

@@ -25,6 +25,8 @@ class Lease:
         self.name: str = name
         self.token: int = token
         """The fencing token. Of two leases of one name, the later one has the greater token."""
+        self.version: int = token
+        """That of its entry. It is the token, except in the replay of a section that is over."""
         self.behind: int = behind
         """How many waited for the lock when it was taken."""
         self.reason: str = ""
@@ -52,12 +54,12 @@ class Lease:
     @property
     def checks(self) -> tuple[Check, ...]:
         """The check that only the holder's commits pass: its entry in the queue is still there."""
-        return (Check(self._key, self.token),)
+        return (Check(self._key, self.version),)
 
     @property
     def fences(self) -> tuple[Fence, ...]:
         """The fence that a commit must pass. Once it has, no earlier holder can pass it."""
-        return (Fence(self._fence, self.token),) if self._fence is not None else ()
+        return (Fence(self._fence, self.version),) if self._fence is not None else ()
 
     async def wait_lost(self) -> str:
         """Wait until the lease is lost or given back, and return `reason`."""

@@ -134,7 +134,7 @@ class Queues:
     async def _leave_empty(self, spec: QueueSpec, lease: Lease) -> bool:
         """Delete the entry and the tail, if nobody is behind."""
         tail = self._tail(spec)
-        checks = (Check(tail, lease.token), Check(lease.key, lease.token))
+        checks = (Check(tail, lease.version), Check(lease.key, lease.version))
         try:
             await self.store.commit(Commit((), (lease.key, tail), checks))
         except Conflict:

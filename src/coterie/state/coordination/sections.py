@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import msgspec
+
 from ...errors import Conflict, DeadlineExceeded, LeaseLost, Unavailable
 from ...kernel.commits import joined
 from ...kernel.executions import Ask, Execution, RecordedStep, Section, ownership_lost, recording
@@ -30,10 +32,15 @@ async def begin_section(
         if step.record is None:
             lease = await acquire(mark)
         else:
-            mark, lease = step.answer, await acquire(None if step.answer else b"")
+            token, mark = msgspec.msgpack.decode(step.answer, type=tuple[int, bytes])
+            lease = await acquire(None if mark else b"")
+            if execution.will_replay(
+                f"release {lock}"
+            ):  # The section is over, and may have written its token.
+                lease.token = token
         lease.section = execution, execution.enter(lock, intact=lease.mark == mark)
         if step.record is None:
-            await step.saw(mark)
+            await step.saw(msgspec.msgpack.encode((lease.token, mark)))
     return lease
 
 

@@ -34,11 +34,13 @@ from ...kernel import (
     SelfRecording,
 )
 from ...kernel.executions import (
+    Ask,
     NoEffects,
     RecordedStep,
     RecordKind,
     Step,
     begin_step,
+    digest_of,
     is_outage,
     recording,
     sealed,
@@ -358,16 +360,23 @@ def no_effects(after: Scope | None = None) -> NoEffects:
     )
 
 
-def _captures(function: object) -> bool:
-    """Return whether a function depends on anything but its arguments, handles, and what a module holds."""
+def _captured(function: object) -> list[str] | None:
+    """Return the names of the handles and functions that a function has captured.
+
+    None if it depends on anything but those, its arguments, and what a module holds.
+    """
     function = inspect.unwrap(cast("Callable[..., object]", function))
     if not inspect.isfunction(function):
-        return True
+        return None
     try:
         held = [cell.cell_contents for cell in function.__closure__ or ()]
     except ValueError:  # A cell is still empty.
-        return True
-    return not all(isinstance(each, _CONSTANT) or hasattr(each, "staged") for each in held)
+        return None
+    if not all(
+        isinstance(each, _CONSTANT) or (hasattr(each, "staged") and hasattr(each, "name")) for each in held
+    ):
+        return None
+    return [str(getattr(each, "name", None) or getattr(each, "__qualname__", "")) for each in held]
 
 
 async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
@@ -399,16 +408,28 @@ class Transactional(SelfRecording, Generic[P, R]):
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         bound = current().bindings[TransactionBinding]
-        step = begin_step(f"transaction {self.name}", *self._identity(args, kwargs))
+        identity = self._identity(args, kwargs)
+        step = begin_step(f"transaction {self.name}", *identity)
 
         def run(txn: Transaction) -> Awaitable[R]:
             return self.function(txn, *args, **kwargs)
+
+        def is_all(result: R) -> bool:
+            """Return whether its arguments say what it does, and its recorded result all that it gives."""
+            if (
+                not isinstance(step, RecordedStep)
+                or identity[-1] is None
+                or not (digest := digest_of(identity))
+            ):
+                return False
+            codec, is_unchanged = self._results(), Ask("", digest).digest == step.ask.digest
+            return is_unchanged and (codec.type is not Any or codec.decode(self._encode(result)) == result)
 
         async with step:
             if step.record is not None and (replayed := await self._replay(bound, step, run)):
                 return replayed[0]
             with bound.operations.begin("transaction", self.name, self) as operation:
-                return await self._run(bound, operation, step, run)
+                return await self._run(bound, operation, step, run, is_all)
 
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return what tells this call from others.
@@ -417,7 +438,7 @@ class Transactional(SelfRecording, Generic[P, R]):
         """
         if recording() is None:
             return ()
-        return args, kwargs, getattr(self.function, "__defaults__", None)
+        return args, kwargs, getattr(self.function, "__defaults__", None), _captured(self.function)
 
     async def _replay(
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
@@ -460,6 +481,7 @@ class Transactional(SelfRecording, Generic[P, R]):
         operation: Operation,
         step: Step,
         run: Callable[[Transaction], Awaitable[R]],
+        is_all: Callable[[R], bool],
     ) -> R:
         async for _ in Attempts(bound.entropy):
             draft, branches = Draft(bound.store), _Branches(bound.coordinator)
@@ -481,7 +503,9 @@ class Transactional(SelfRecording, Generic[P, R]):
                         raise meaning from error
             else:
                 operation.progress(txn)
-                if await self._commit(draft, branches, step, result):
+                # What it did in another database cannot be rehearsed, so then its arguments have to do.
+                by_writes = isinstance(step, RecordedStep) and not branches.are_used and not is_all(result)
+                if await self._commit(draft, branches, step, result, by_writes=by_writes):
                     return result
             finally:
                 await branches.close()
@@ -490,11 +514,10 @@ class Transactional(SelfRecording, Generic[P, R]):
             hint="read fewer shared keys, or spread the writes over several keys",
         )
 
-    async def _commit(self, draft: Draft, branches: _Branches, step: Step, result: R) -> bool:
+    async def _commit(
+        self, draft: Draft, branches: _Branches, step: Step, result: R, *, by_writes: bool
+    ) -> bool:
         """Commit, within an execution with the `result`. Return false if the function has to run again."""
-        # What it did in another database cannot be rehearsed, so then its arguments have to say what it is.
-        by_writes = isinstance(step, RecordedStep) and (_captures(self.function) or not step.ask.digest)
-        by_writes = by_writes and not branches.are_used
         recorded = self._encode(result) if step.keeps_answers and not by_writes else None
         if recorded is not None and isinstance(step, RecordedStep):
             source = draft.encrypted

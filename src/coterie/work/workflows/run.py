@@ -414,8 +414,7 @@ class Run(OwnedRun, Player):
             result, encoded = await execution.run(work, partial(self._is_answer, function)), b""
         if not undoes:
             try:
-                encoded = call.result.encode(result)
-                call.result.decode(encoded)
+                encoded = _encoded(call, result)
             except (*UNENCODABLE, InvalidArgument) as error:
                 raise Stuck(f"the result of the step {call.name!r} cannot be stored: {error}") from error
         record = StepRecord(name, encoded, detail() if own is None else own.detail)
@@ -511,6 +510,21 @@ class Run(OwnedRun, Player):
         if isinstance(error, RemoteError):
             return False
         return isinstance(error, CoterieError) and not is_outage(error) and not isinstance(error, Diverged)
+
+
+def _encoded(call: StepCall, result: object) -> bytes:
+    """Encode the result of a step. Raises `InvalidArgument` unless the body would get the same value."""
+    copy = call.result.decode(encoded := call.result.encode(result))
+    if call.result.type is Any and _with_lists(result) != copy:
+        kind = type(result).__name__
+        raise InvalidArgument(f"its {kind} would come back changed. Annotate what the function returns")
+    return encoded
+
+
+def _with_lists(value: Any) -> Any:
+    if type(value) in {list, tuple}:
+        return [*map(_with_lists, value)]
+    return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
 
 
 def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:

@@ -29,8 +29,10 @@ from typing import (
 import msgspec
 
 from ...calls.resilience import Retry
+from ...calls.services.client import called_by
 from ...errors import InvalidArgument, InvalidConfiguration, Outcome
 from ...kernel import SelfRecording
+from ...kernel.executions import captured_by
 from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, canonical, result_codec
 from ...ports.context import CURRENT
@@ -79,6 +81,7 @@ _MAX_BRANCHES = 1000
 """How many branches of one call run side by side."""
 BRANCHES = "a coroutine, such as step(...), sleep(...) or wait_for(signal)"
 _OPTIONS = ("undo", "retry", "timeout_s", "pivot", "repeatable", "name")
+_OTHER_KEYS = "for a key elsewhere, take the id of the event, or `await once(uuid4)`"
 _APART = "give the function its argument by position, or with functools.partial"
 _IMMUTABLE = frozenset({int, str, bool, float, bytes, type(None)})
 
@@ -336,7 +339,7 @@ def step(  # type: ignore[misc] # it takes them all
         )
     fn, given = _unwrapped(fn, args, kwargs)
     undo, for_undo = _unwrapped(undo, args, kwargs)
-    default_name, result, unused = _described(fn, len(given.positional), tuple(given.keywords))
+    default_name, result, unused, bound_to = _described(fn, len(given.positional), tuple(given.keywords))
     for option, value in zip(_OPTIONS, (undo, retry, timeout_s, pivot, repeatable, name), strict=True):
         if value and option in unused:
             why = f"{option!r} is both an option of step and a parameter of {default_name}"
@@ -354,7 +357,10 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is inside gather or first",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    recognized = digest(name, given if given.keywords else given.positional)
+    if default_name.endswith("<lambda>"):
+        bound_to = tuple(captured_by(fn, in_branch=False))
+    known_by = given if given.keywords else given.positional
+    recognized = digest(name, (bound_to, known_by) if bound_to else known_by)
     given = given.isolated() if body.prefix else given  # Another branch may change them before the step runs.
     options = retry, timeout_s, pivot, repeatable
     return ask(
@@ -509,7 +515,7 @@ def step_here(what: str) -> RunningStep:
     here = CURRENT.get(None)
     running = None if here is None else here.work
     if not isinstance(running, RunningStep):
-        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow")
+        raise InvalidArgument(f"{what} is for a function that runs as a step of a workflow", hint=_OTHER_KEYS)
     return running
 
 
@@ -574,11 +580,16 @@ def _check_fit(function: Any, count: int, keywords: tuple[str, ...]) -> frozense
 @functools.lru_cache(maxsize=4096)
 def _described(
     function: Any, count: int, keywords: tuple[str, ...]
-) -> tuple[str, Codec[Any], frozenset[str]]:
-    """Return the name of a step, the codec of its result, and the parameters that get no argument."""
+) -> tuple[str, Codec[Any], frozenset[str], tuple[object, ...]]:
+    """Return a step's name, the codec of its result, the parameters without an argument, and its target."""
     unused = _check_fit(function, count, keywords)
+    if (method := called_by(function)) is not None:
+        return method.spec.target, method.spec.result, unused, method.leading
+    handle = getattr(function, "__self__", None)
+    is_ours = type(handle).__module__.startswith("coterie.")
+    target = (str(getattr(handle, "id", "")), str(getattr(handle, "name", ""))) if is_ours else ()
     try:
-        return _name_of(function), result_codec(function), unused
+        return _name_of(function), result_codec(function), unused, target
     except InvalidConfiguration as error:
         why = f"the result of the step {_name_of(function)!r}: {error.message}"
         raise InvalidConfiguration(why, hint=error.hint) from error
