@@ -7,6 +7,7 @@ from safeguards import without
 from virtual import FaultyCluster, virtual
 
 from coterie import App, idempotent
+from coterie.kernel.clock import ClusterClock
 
 from .interpreter import Declined
 from .kinds import persist
@@ -115,3 +116,12 @@ def test_an_error_on_its_way_out_of_a_nested_gather_is_no_divergence() -> None:
 
 def test_a_stalled_attempt_that_asks_for_the_lock_is_no_other_holder() -> None:
     check(Case(Program((Locked((PUT_A, DEPOSIT, PUT_B)),)), "reminder", layout="two nodes"), "stall", "stall")
+
+
+@pytest.mark.parametrize("effect", ["publish", "once"])
+def test_a_branch_has_no_effect_once_its_message_has_failed(
+    effect: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A message is recorded with the cluster's time, for which its node may have to ask the others.
+    monkeypatch.setattr(ClusterClock, "now", lambda clock: asyncio.sleep(0.005, clock.time()))
+    check(Case(Program((Gather((Do(effect),), (Do(effect),)),)), "message", layout="two nodes"), "outage")

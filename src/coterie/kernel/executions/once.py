@@ -21,7 +21,7 @@ from ...ports.codec.immutable import is_immutable
 from ...ports.store import Commit
 from .records import Ask, RecordKind, digest_of
 from .replay import diverged
-from .steps import RecordedStep, recording, within_scope
+from .steps import OUTLIVED, RecordedStep, current_scope, recording, within_scope
 
 __all__ = ["captured_by", "once"]
 
@@ -49,6 +49,8 @@ async def once(function: Callable[[], Any], /) -> Any:
     had an effect: then it gets a copy of the error. The function itself may run more than once, and what it
     does through handles counts as outside. So it may catch an outage and return a fallback.
     """
+    if current_scope() is OUTLIVED:  # The next attempt would get another value.
+        raise OUTLIVED.refusal()
     if (execution := recording()) is None:
         return await _called(function)
     plain = getattr(function, "func", function)

@@ -32,6 +32,7 @@ from .pages import Send
 from .records import REPLY_TO, Ask, Record, RecordKind, digest_of
 
 __all__ = [
+    "OUTLIVED",
     "PLAIN",
     "FinalStep",
     "Intent",
@@ -96,7 +97,7 @@ def current_scope() -> object:
     if not isinstance(found, Execution) or not (found.is_over or (found.has_left and found.is_stopped)):
         return found
     if not found.repeatable:
-        return _OUTLIVED
+        return OUTLIVED
     return found if found.is_stopped else None
 
 
@@ -286,7 +287,7 @@ class NoEffects(Step):
         raise self.refusal()
 
 
-_OUTLIVED = NoEffects(
+OUTLIVED = NoEffects(
     "a task may only read once the code that created it has returned: after a crash, its effect could be "
     "lost or happen twice",
     "await the task, or leave the work to a workflow or an event. If that does not matter, create the task "

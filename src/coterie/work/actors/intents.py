@@ -36,12 +36,12 @@ class Intent:
         self._message = message
         self._recording = asyncio.Lock()
 
-    async def record(self, id_: str) -> None:
+    async def record(self, id_: str, now: float) -> None:
         """Return when the Store has the record of the message `id_`, or raise `Interrupted`."""
         async with self._recording:
             if not self.sent:
                 actor, body = self._actor, self._actor.seal(encode(self._message))
-                now, target = await actor.resources.clock.now(), self._message.target
+                target = self._message.target
                 await self._write(Reminder(id_, actor.path, target, body, now, seen=save_session()))
             self._check_recorded()
 

@@ -16,7 +16,7 @@ from ...ports.context import CURRENT, Call, Caller
 from ...ports.store import Put
 from .effects import Effects
 from .intents import Intent
-from .records import Message
+from .records import Interrupted, Message
 from .spec import Method
 from .stored import StoredActor
 
@@ -163,7 +163,10 @@ class Turn(msgspec.Struct, eq=False, gc=False):
 
     async def _record(self) -> None:
         if self.intent is not None and not self.intent.recorded:
-            await self.intent.record(self.id)
+            now = await self.actor.resources.clock.now()
+            if self.open(new=True).is_stopped:  # The turn has ended meanwhile, as one without effects.
+                raise Interrupted(f"{self.actor.name} has given up this attempt at its message")
+            await self.intent.record(self.id, now)
 
     async def conclude(self, error: BaseException) -> tuple[BaseException, bool]:
         """Return why the method has failed, and whether the turn must be finished by a later attempt."""
