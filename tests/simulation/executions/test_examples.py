@@ -125,3 +125,7 @@ def test_a_branch_has_no_effect_once_its_message_has_failed(
     # A message is recorded with the cluster's time, for which its node may have to ask the others.
     monkeypatch.setattr(ClusterClock, "now", lambda clock: asyncio.sleep(0.005, clock.time()))
     check(Case(Program((Gather((Do(effect),), (Do(effect),)),)), "message", layout="two nodes"), "outage")
+
+
+def test_a_section_goes_on_if_a_branch_beside_it_has_stored_its_beginning() -> None:
+    check(Case(Program((Gather((Locked((GET_A, GET_A)),), (PUT_B,)),)), "call"), "outage")

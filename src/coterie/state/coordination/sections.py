@@ -79,7 +79,7 @@ async def end_section(lease: Lease, *, well: bool) -> None:
                 await step.commit(Commit(), execution.pages.journal.store.commit)
             elif step.record is None:
                 await step.saw(b"")
-    # The journal may end within the section if it has any page, or if a task of the section goes on.
-    may_be_recorded = bool(execution.pages.keys) or section.branch.children > 0
+    # The journal may end within the section if it has any page, or if another task may yet store one.
+    may_be_recorded = bool(execution.pages.keys) or len(execution.branches.running) > 1
     if section.is_intact and (well or not may_be_recorded):
         lease.mark = b""
