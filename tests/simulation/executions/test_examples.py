@@ -128,4 +128,4 @@ def test_a_branch_has_no_effect_once_its_message_has_failed(
 
 
 def test_a_section_goes_on_if_a_branch_beside_it_has_stored_its_beginning() -> None:
-    check(Case(Program((Gather((Locked((GET_A, GET_A)),), (PUT_B,)),)), "call"), "outage")
+    check(Case(Program((Gather((Locked((GET_A, GET_A)),), (PUT_B,)),)), "message"), "outage")
