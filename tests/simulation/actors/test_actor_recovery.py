@@ -23,6 +23,7 @@ from coterie import (
     step,
 )
 from coterie.gateway.admin import actors as admin
+from coterie.kernel.executions import execution
 from coterie.ports.context import current
 
 ROUTES = ["actor", "map", "topic", "service", "workflow"]
@@ -252,6 +253,12 @@ async def test_a_message_that_meets_outages_is_reported_and_can_be_ended() -> No
 
 @virtual
 async def test_a_call_that_took_effect_is_not_refused_as_a_deadlock() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(execution, "_UNSTORED_S", 60.0)  # It is interrupted before it stores the reply.
+        await repeat_a_call_in_a_cycle()
+
+
+async def repeat_a_call_in_a_cycle() -> None:
     async with Bank() as c:
         for n in range(2):  # The names decide which call of a cycle is refused.
             bob = c.account("az"[n])

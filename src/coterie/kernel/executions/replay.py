@@ -24,8 +24,9 @@ END = Ask("end")
 
 _PATIENCE_S = 600.0
 """How long a replay waits for a branch that is busy elsewhere. It may be waiting for one that waits here."""
-_PARENT_PATIENCE_S = 10.0
-"""The same for a branch that joins tasks which all wait here. Only a timeout of its own could wake it."""
+_PARENT_PATIENCE_S = 3.0
+"""The same for a branch that joins tasks which all wait here. Only a timeout of its own could wake it.
+This is less than the usual deadline of a call, whose caller should learn that it has diverged."""
 _ERROR_PATIENCE_S = 1.0
 """The same before it diverges. An error of the record's branch may be on its way up, to end the attempt."""
 _TURNS = 4
