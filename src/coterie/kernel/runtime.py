@@ -121,7 +121,9 @@ class Runtime:
         """How journals and replies store results, unless as they are."""
         if app.result_keys is not None:
             self.results = EncryptedResults(app.result_keys, ports.entropy)
-        self.supervisor = self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
+        self.supervisor = self.bindings[Supervisor] = Supervisor(
+            ports.store, ports.clock, ports.entropy, self.id
+        )
         self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         """How this node answers each `Question`, by its target."""
         self.channels: Channels = Channels(ports.wire)

@@ -66,7 +66,7 @@ class Site:
         )
 
         async def live() -> None:
-            supervisor = Supervisor(self.store, here.clock, here.entropy)
+            supervisor = Supervisor(self.store, here.clock, here.entropy, name)
             CURRENT.set(Call(name, Bindings({Coordination: here, Supervisor: supervisor})))
             await JobRunner(self.job, here, RightClock(), longest_sleep_s=DAY_S).run()
 

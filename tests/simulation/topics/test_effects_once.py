@@ -20,6 +20,7 @@ from virtual import (
 )
 
 from coterie import App, Retry, Transaction
+from coterie.kernel.executions import supervisor
 from coterie.ports.log import Record
 
 KINDS = ("transaction", "blind", "plain", "batch", "plain batch", "unordered")
@@ -31,6 +32,12 @@ KEYS = 3
 def little_memory() -> Iterator[None]:
     with without("events: room for events"):
         yield
+
+
+@pytest.fixture(autouse=True)
+def no_blame_for_deaths(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A storm may kill five nodes in a row during one event, which would then be parked as their cause."""
+    monkeypatch.setattr(supervisor, "_MAX_DEATHS", 1000)
 
 
 class Pipeline:
