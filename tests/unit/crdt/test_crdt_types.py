@@ -120,7 +120,6 @@ async def _asynchronous(_: object) -> None: ...
         (Flag, lambda f: not f.on, "did not change its draft"),
         (Register[list[int]], lambda _: [], "did not change its draft"),
         (Register[Any], lambda r: r.set({Frozen(): 1}), "hashable"),
-        (AddWinsSet[dict[int, int]], lambda s: s.add({1: 2}), "cannot compare"),
         (Counter, lambda c: c.add(0.5), "adds integers"),
         (Counter, lambda c: c.add(2**63), "64 bits"),
         (Counter, lambda _: Counter(), "cannot create"),
@@ -294,3 +293,10 @@ def test_small_keys_take_little_memory_and_large_sets_are_not_copied() -> None:
     assert allocated < 20_000
     assert key.write(crdt.delete) < 20
     assert not key.entries
+
+
+def test_a_set_compares_dicts_with_keys_of_any_type() -> None:
+    key = Key(AddWinsSet[dict[int, int]])
+    key.update(lambda s: s.add({1: 2, 3: 4}))
+    key.update(lambda s: s.add({3: 4, 1: 2}))
+    assert list(key.value) == [{1: 2, 3: 4}]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import takewhile
-from types import EllipsisType
+from types import EllipsisType, FunctionType
 from typing import Any, get_origin
 
 import msgspec
@@ -254,8 +255,13 @@ def _note_defaults(value: Any, names: dict[str, bool]) -> None:
         _note_defaults(held, names)
 
 
+@lru_cache(maxsize=1024)
 def _varies(factory: object) -> bool:
     """Return whether a default factory may give another value each time, as `date.today` does."""
+    if isinstance(factory, FunctionType):  # It does not if it uses nothing but constants and classes.
+        used = inspect.getclosurevars(factory)
+        values = (*used.nonlocals.values(), *used.globals.values(), *used.builtins.values())
+        return bool(used.unbound) or not all(isinstance(each, type) for each in values)
     return callable(factory) and not isinstance(get_origin(factory) or factory, type)
 
 

@@ -94,7 +94,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         except UNENCODABLE as error:
             raise InvalidArgument(
                 f"{kind.name} cannot compare this value with others: {error}",
-                hint="give its dicts str keys, and do not nest it so deeply",
+                hint="do not nest it so deeply",
             ) from error
         return kind.path + identity, encoded if kind.codec.has_objects and encoded != identity else b""
 
