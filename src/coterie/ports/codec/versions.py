@@ -16,7 +16,7 @@ import msgspec
 
 from .descriptions import is_model, parts
 from .unknown import Find, field_finder, field_place
-from .values import UNENCODABLE, UNREADABLE, Codec, encode_hook
+from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
 __all__ = ["UnknownFields", "canonical", "fields_with_defaults"]
 
@@ -209,7 +209,8 @@ def _without_defaults(value: Any) -> Any:
     if isinstance(value, dict):
         if all(type(key) is str for key in value):
             return {key: _without_defaults(held) for key, held in value.items()}
-        return sorted(map(_without_defaults, value.items()), key=_canonical)  # The encoder sorts only text.
+        keys = sorted(value, key=canonical)  # The encoder sorts only text.
+        return msgspec.Raw(ENCODER.encode({key: msgspec.Raw(canonical(value[key])) for key in keys}))
     if isinstance(value, list | tuple):
         return [_without_defaults(held) for held in value]
     if isinstance(value, set | frozenset):
