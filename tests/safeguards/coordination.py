@@ -62,9 +62,9 @@ def place_not_kept(patch: pytest.MonkeyPatch) -> None:
         await wait_change(self, spec, ahead, id_)
         raise ConnectionResetError
 
-    async def attempt_once(self: Any, spec: Any, owner: str) -> Lease | None:
+    async def attempt_once(self: Any, spec: Any, owner: str, mark: bytes | None) -> Lease | None:
         try:
-            return await attempt(self, spec, owner)
+            return await attempt(self, spec, owner, mark)
         except ConnectionResetError:  # Its entry is deleted, as after any error.
             return None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from coterie import App, CoterieError, NotFound, Unavailable
 from coterie.errors import AlreadyExists, InvalidConfiguration, NotRunning, Unsupported
+from coterie.kernel.members import members_of
 from coterie.kernel.membership import MembershipBlock, MemberState
 from coterie.node import Node, NodeConfig, connect
 from coterie.ports import Durability
@@ -161,6 +163,9 @@ async def test_a_draining_node_finishes_and_takes_nothing_new(world: World, clus
         leaving = cluster.nodes[1]
         draining = asyncio.create_task(leaving.drain(10))
         await eventually(leaving.ready)
+        # It says so a moment before it refuses calls, and only then tells the others.
+        members = partial(members_of, cluster.nodes[0].runtime)
+        await eventually(lambda: any(each.state is MemberState.DRAINING for each in members()))
         seen = {await world.where.here() for _ in range(30)}
         assert leaving.name not in seen
         world.release.set()
