@@ -39,12 +39,13 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
     async def load_no_records(pages: Pages) -> None:
         await load(pages)
         pages.records.clear()
-        pages._stored = 0
+        pages._stored = pages._number = 0
 
     patch.setattr(Journal, "read", nothing)
     patch.setattr(Journal, "records", property(lambda _: {}))
     patch.setattr(Journal, "conditions", only_the_owner)
     patch.setattr(Pages, "load", load_no_records)
+    patch.setattr(Pages, "next_conditions", Pages.conditions)
 
 
 @safeguard("executions: recorded reads")

@@ -23,12 +23,12 @@ app = App("ticking")
 async def sweep() -> None: ...
 
 
-@app.every(0.2, policy=JobPolicy(missed="skip"))
+@app.every(0.2, policy=JobPolicy(missed="skip", crashed="leave"))
 async def stuck() -> None:
     await asyncio.Event().wait()
 
 
-@app.every(0.2)
+@app.every(0.2, policy=JobPolicy(tries=1, grace_s=0.2))
 async def fails() -> None:
     raise ValueError("no tea")
 

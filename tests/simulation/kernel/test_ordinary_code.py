@@ -223,14 +223,25 @@ async def test_a_call_for_one_tenant_is_not_replayed_for_another() -> None:
                 assert await charged.get("times", 0) == times
 
 
-@pytest.mark.parametrize("repeatable", [False, True])
+@pytest.mark.parametrize("how", ["a map", "repeatable", "a declared error"])
 @virtual
-async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(repeatable: bool) -> None:
+async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(how: str) -> None:
     app = App("bank")
     receipts, bank = app.map("receipts", int), list[str]()
 
+    @app.error
+    class Closed(Conflict):
+        code = "closed"
+
+    @app.service
+    class Books:
+        async def post(self) -> None:
+            raise Closed("the books are closed")
+
     async def charge() -> None:
         bank.append("charged")
+        if how == "a declared error":
+            await app.client(Books).post()
         await receipts.put("it", 1, expect=0)
 
     async def refund() -> None:
@@ -238,7 +249,7 @@ async def test_a_step_is_undone_if_a_handle_refuses_after_an_effect_elsewhere(re
 
     @app.workflow
     async def pay() -> None:
-        await step(charge, undo=refund, repeatable=repeatable)
+        await step(charge, undo=refund, repeatable=how == "repeatable")
 
     async with Cluster(app, nodes=1):
         await receipts.put("it", 0)

@@ -89,6 +89,8 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     hint: str
     outcome: Outcome
     detail: bytes = b""
+    after_effect: bool = False
+    """Whether the step may have had an effect before, although a declared error keeps its own outcome."""
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:

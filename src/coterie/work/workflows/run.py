@@ -456,7 +456,9 @@ class Run(OwnedRun, Player):
 
     def _cause(self, call: StepCall, failure: BaseException, *, unsure: bool) -> Cause:
         """Return a step's final error as it is recorded; raise `Stuck` if a pivot forbids going back."""
-        unsure = unsure and not call.is_transaction
+        # A handle's error only speaks for that operation, and not for what the function has done before.
+        after_effect = came_through_a_handle(failure) and not call.is_transaction
+        unsure = (unsure and not call.is_transaction) or (after_effect and not self.is_declared(failure))
         pivot_did_nothing = call.pivot and not self.past_pivot and not unsure
         if self.head.pivot and not pivot_did_nothing and not self.is_declared(failure):
             raise Stuck(
@@ -465,7 +467,9 @@ class Run(OwnedRun, Player):
             ) from failure
         if unexpected(failure) is not None and not self.is_declared(failure):
             _log.error("%s of %s failed: %s", call.name, self.path, _text(failure), exc_info=failure)
-        cause = Cause.of(self.runs.errors.to_failure(failure))
+        cause = msgspec.structs.replace(
+            Cause.of(self.runs.errors.to_failure(failure)), after_effect=after_effect
+        )
         return msgspec.structs.replace(cause, outcome=Outcome.UNKNOWN) if unsure else cause
 
     def _detail(
@@ -528,11 +532,10 @@ def _with_lists(value: Any) -> Any:
 
 
 def _may_have_acted(execution: Execution, error: BaseException | None) -> bool:
-    """Return whether a failed attempt may have had an effect, in Coterie or elsewhere."""
+    """Return whether a failed attempt may have had an effect, as far as it says itself."""
     if error is None or execution.has_effects or (execution.repeatable and execution.has_written):
         return True
-    # A handle's error only speaks for that operation, and not for what the function has done before.
-    return outcome_of(error) is Outcome.UNKNOWN or came_through_a_handle(error)
+    return outcome_of(error) is Outcome.UNKNOWN
 
 
 def _text(error: BaseException) -> str:

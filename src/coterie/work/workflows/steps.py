@@ -176,7 +176,11 @@ class StepCall(msgspec.Struct, frozen=True, eq=False):
 
     def may_have_acted(self, cause: Cause | None) -> bool:
         """Return whether the step may have had an effect, if it has ended with this error, or without one."""
-        return cause is None or (cause.outcome is Outcome.UNKNOWN and not self.is_transaction)
+        return (
+            cause is None
+            or cause.after_effect
+            or (cause.outcome is Outcome.UNKNOWN and not self.is_transaction)
+        )
 
 
 class SleepCall(msgspec.Struct, frozen=True, kw_only=True, eq=False):

@@ -8,15 +8,20 @@ import random
 import shop
 from shop import Declined, app, charges
 
+from coterie import once
+
 __all__ = ["app"]
 
 
 async def charge(self: shop.Payments, key: str, amount: int) -> None:
     if amount <= 0:
         raise Declined("nothing to charge")
-    await charges.put(key, amount)
-    await asyncio.sleep(0.5)
+
+    async def ask_the_bank() -> None:
+        await charges.put(f"{random.getrandbits(64):x}", amount)
+        await asyncio.sleep(0.5)
+
+    await once(ask_the_bank)  # What it does counts as outside, where Coterie cannot prevent a repetition.
 
 
 shop.Payments.charge = charge  # type: ignore[method-assign]
-shop.step_key = lambda: f"{random.getrandbits(64):x}"
