@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, ClassVar, TypeVar
 
 import msgspec
@@ -66,8 +66,6 @@ class Runtime:
     `fail` shuts the node down when it must not continue.
     """
 
-    supervisor: Supervisor
-
     def __init__(
         self,
         app: Declarations,
@@ -121,9 +119,7 @@ class Runtime:
         """How journals and replies store results, unless as they are."""
         if app.result_keys is not None:
             self.results = EncryptedResults(app.result_keys, ports.entropy)
-        self.supervisor = self.bindings[Supervisor] = Supervisor(
-            ports.store, ports.clock, ports.entropy, self.id
-        )
+        self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy, self.id)
         self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         """How this node answers each `Question`, by its target."""
         self.channels: Channels = Channels(ports.wire)
@@ -179,6 +175,11 @@ class Runtime:
                 del self._deferred[0]
         except (AlreadyExists, InvalidConfiguration) as error:
             self.fail(error)
+
+    @cached_property
+    def supervisor(self) -> Supervisor:
+        """What makes the attempts at this node's executions."""
+        return self.bindings[Supervisor]
 
     async def retire(self, timeout_s: float) -> None:
         """Let every block stop taking new work, for at most `timeout_s`."""
