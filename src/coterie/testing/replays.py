@@ -36,6 +36,7 @@ class RecordedError(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     hint: str = ""
     outcome: Outcome
     detail: bytes = b""
+    after_effect: bool = False
 
 
 class RecordedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
