@@ -47,6 +47,7 @@ from ...kernel.executions import (
     unsealed,
     within_scope,
 )
+from ...ports.annotations import signature_of
 from ...ports.codec import UNENCODABLE, Codec, result_codec
 from ...ports.codec.encryption import EncryptionKeys
 from ...ports.context import Scope, current
@@ -379,6 +380,10 @@ def _captured(function: object) -> list[str] | None:
     return [str(getattr(each, "name", None) or getattr(each, "__qualname__", "")) for each in held]
 
 
+def _is_same(argument: object, default: object) -> bool:
+    return type(argument) is type(default) and argument == default
+
+
 async def _drafted(step: Step, txn: Transaction, run: Callable[[Transaction], Awaitable[R]]) -> R:
     """Run the function of a transaction. It may have no effects but through `txn`, which ends with it."""
     scope = no_effects(None if step.is_final else current().execution)
@@ -401,6 +406,7 @@ class Transactional(SelfRecording, Generic[P, R]):
         self.function = function
         self.name: str = getattr(function, "__qualname__", repr(function))
         self._codec: Codec[Any] | None = None
+        self._signature: inspect.Signature | None = None
         functools.update_wrapper(self, function)
 
     def __repr__(self) -> str:
@@ -434,11 +440,21 @@ class Transactional(SelfRecording, Generic[P, R]):
     def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return what tells this call from others.
 
-        Defaults count: a loop may have captured a value in one.
+        A later version may add a parameter, so an argument that equals its default is left out. But within
+        another function, a loop may have captured a value in a default.
         """
         if recording() is None:
             return ()
-        return args, kwargs, getattr(self.function, "__defaults__", None), _captured(self.function)
+        self._signature = self._signature or signature_of(self.function)
+        given = self._signature.bind(None, *args, **kwargs).arguments
+        defaults = {name: each.default for name, each in self._signature.parameters.items()}
+        if "<locals>" in self.name:
+            given = {
+                name: each for name, each in defaults.items() if each is not inspect.Parameter.empty
+            } | given
+        else:
+            given = {name: each for name, each in given.items() if not _is_same(each, defaults[name])}
+        return given, _captured(self.function)
 
     async def _replay(
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
