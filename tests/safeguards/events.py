@@ -67,7 +67,7 @@ def assist_without_a_fence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         delegation,
         "open_journal",
-        lambda runtime, prefix, _, *rest: open_journal(runtime, prefix, _NOBODY, *rest),
+        lambda runtime, group, partition, _, doubt: open_journal(runtime, group, partition, _NOBODY, doubt),
     )
 
 

@@ -119,7 +119,7 @@ class Runtime:
         """How journals and replies store results, unless as they are."""
         if app.result_keys is not None:
             self.results = EncryptedResults(app.result_keys, ports.entropy)
-        self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy, self.id)
+        self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
         self.answers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
         """How this node answers each `Question`, by its target."""
         self.channels: Channels = Channels(ports.wire)

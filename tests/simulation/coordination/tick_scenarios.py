@@ -66,7 +66,7 @@ class Site:
         )
 
         async def live() -> None:
-            supervisor = Supervisor(self.store, here.clock, here.entropy, name)
+            supervisor = Supervisor(self.store, here.clock, here.entropy)
             CURRENT.set(Call(name, Bindings({Coordination: here, Supervisor: supervisor})))
             await JobRunner(self.job, here, RightClock(), longest_sleep_s=DAY_S).run()
 

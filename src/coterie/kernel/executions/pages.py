@@ -47,8 +47,6 @@ class Tries(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     """How many attempts in a row have met an outage."""
     due: float = 0.0
     """When the next attempt may begin, in seconds since 1970."""
-    node: str = ""
-    """The one whose death has been counted in advance."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -77,8 +77,7 @@ class Failed(msgspec.Struct, frozen=True):
 class Supervisor:
     """Makes the attempts at the executions of one node."""
 
-    def __init__(self, store: Store, clock: Clock, entropy: Entropy, node: str) -> None:
-        self._node = node
+    def __init__(self, store: Store, clock: Clock, entropy: Entropy) -> None:
         self._retention = Retention(store, _TRIES_S)
         self._clock = clock
         self._random = entropy.random
@@ -127,20 +126,19 @@ class Supervisor:
     ) -> AsyncGenerator[Again | Failed | None, None]:
         await patiently(execution.load, self._random)
         tries = execution.pages.tries
-        is_new = tries.node != self._node  # Otherwise this node has counted its own death, and lives.
         left_s = min(tries.due - self._clock.time(), policy.longest_s)
         if after is None and left_s > _TICK_S:
             yield Again(left_s, tries)
         elif not deaths or (after is not None and after.error is not None):
             yield None
-        elif (deaths := max(tries.deaths + is_new, min(deaths, SUSPECT))) >= _MAX_DEATHS:
+        elif (deaths := max(tries.deaths + 1, min(deaths, SUSPECT))) >= _MAX_DEATHS:
             await self._store(execution, Tries())
             error = Parked(f"{deaths} nodes in a row have died while they ran it")
             yield Failed(msgspec.structs.replace(tries, deaths=deaths), error)
         else:
             async with self._apart(deaths):
                 # The death is counted first: the code may be what kills its node.
-                await self._store(execution, msgspec.structs.replace(tries, deaths=deaths, node=self._node))
+                await self._store(execution, msgspec.structs.replace(tries, deaths=deaths))
                 await patiently(execution.reload, self._random)
                 yield None
 
