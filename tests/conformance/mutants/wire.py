@@ -504,7 +504,7 @@ def datagrams_raise() -> Replacements:
     """A datagram to nobody raises."""
 
     def datagram(self: MemoryChannel, body: bytes) -> None:
-        self._wire.reach(self._address).deliver(body, self._wire.address)
+        self._wire.reach(self.address).deliver(body, self._wire.address)
 
     return {MemoryChannel: {"datagram": datagram}}
 

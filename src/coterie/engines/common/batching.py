@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from ...errors import Outcome, Overloaded, Unavailable
+from ...ports.background import cancel_and_wait
 from ...ports.usage import Usage
 from .shared import fail
 
@@ -135,10 +136,7 @@ class Batcher(Generic[T, R]):
     async def close(self) -> None:
         """Take no more requests, and end the others with `Unavailable`. Idempotent."""
         self._closed = True
-        workers = list(self._workers)
-        for worker in workers:
-            worker.cancel()
-        await asyncio.gather(*workers, return_exceptions=True)
+        await cancel_and_wait(tuple(self._workers))
         while self._queue:
             fail(self._queue.popleft().futures, _closed(Outcome.NOT_APPLIED))
 

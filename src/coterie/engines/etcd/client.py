@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from ...errors import (
     Overloaded,
     Unavailable,
 )
-from ...ports.background import Background
+from ...ports.background import Background, wait_at_most
 from ...ports.entropy import Entropy
 from ..common.urls import with_latest_login
 from .config import EtcdConfig
@@ -284,8 +283,7 @@ class Client:
     async def _wait_idle(self) -> None:
         self._idle.clear()
         if self.under_way:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._idle.wait(), _CLOSE_S)
+            await wait_at_most(self._idle, _CLOSE_S)
 
 
 def _tls(config: EtcdConfig) -> Any:

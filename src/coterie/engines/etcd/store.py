@@ -7,21 +7,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ...errors import Conflict, LeaseLost, Outcome, Unavailable
-from ...ports.store import (
-    Commit,
-    Entry,
-    Page,
-    Range,
-    StoreGuarantees,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
+from ...ports.store import Commit, Entry, Page, Range, StoreGuarantees
 from ...ports.usage import Usage
 from ..common.batching import Batcher
-from ..common.commits import is_lease, lease_lost, validate_numbers
+from ..common.commits import lease_lost
+from ..common.store import BaseStore
 from .client import Client
 from .fences import Fences
 from .keys import Keys
@@ -54,31 +44,24 @@ _MAX_TRIES = 64
 _MAX_OPS = 128
 
 
-class EtcdStore:
+class EtcdStore(BaseStore):
     """Linearizable: for every read, the member asks the leader how far the log has come."""
 
     def __init__(self, client: Client, guarantees: StoreGuarantees) -> None:
+        super().__init__(guarantees)
         self.client: Client = client
         self.watches: set[EtcdWatch] = set()
-        self._guarantees = guarantees
         self._keys = Keys(client.config.prefix)
         self._fences = Fences(f"{client.config.prefix}/f/".encode())
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, client.config, max_batch=_MAX_OPS, merge_equal=True
         )
-        self._closed = False
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
         yield self._gets.usage("etcd reads")
 
-    @property
-    def guarantees(self) -> StoreGuarantees:
-        return self._guarantees
-
-    async def get(self, key: str) -> Entry | None:
-        validate_key(key, self._guarantees.max_key_bytes)
-        self.check()
+    async def _get(self, key: str) -> Entry | None:
         return await self._gets.ask(key)
 
     async def _get_all(self, keys: list[str], _deadline: float) -> list[Entry | None]:
@@ -91,9 +74,7 @@ class EtcdStore:
             ranges = read_txn(await self.client.call(_TXN, request)).ranges
         return [self._entry(found.kvs[0]) if found.kvs else None for found in ranges]
 
-    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
-        validate_scan(prefix, after, limit)
-        self.check()
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         start, end = self._keys.range_of(prefix)
         if after:
             start = max(start, self._keys.encode(after) + b"\0")
@@ -104,10 +85,7 @@ class EtcdStore:
         entries = tuple(self._entry(kv) for kv in found.kvs)
         return Page(entries, found.revision, more=found.more)
 
-    async def commit(self, commit: Commit) -> int:
-        validate_commit(commit, self._guarantees)
-        validate_numbers(commit)
-        self.check()
+    async def _commit(self, commit: Commit) -> int:
         compares = [compare_mod(self._keys.encode(check.key), check.version) for check in commit.checks]
         compares += [self._compare_range(read) for read in commit.ranges]
         writes = [put_op(self._keys.encode(put.key), put.value, put.lease) for put in commit.puts]
@@ -148,28 +126,20 @@ class EtcdStore:
             if version != check.version:
                 raise Conflict(f"{check.key!r} is at version {version}, not {check.version}")
 
-    async def grant(self, ttl_s: float) -> int:
-        validate_ttl(ttl_s, self._guarantees)
-        self.check()
+    async def _grant(self, ttl_s: float) -> int:
         request = lease_request(ttl_s=math.ceil(ttl_s))
         # The call may be repeated: the server expires a lease whose id was lost.
         return first_number(await self.client.call(_GRANT, request), 2)
 
-    async def renew(self, lease: int) -> None:
-        self.check()
-        if not is_lease(lease):
-            raise lease_lost(lease)
+    async def _renew(self, lease: int) -> None:
         if not ttl_of(await self.client.call(_KEEP_ALIVE, lease_request(lease), stream=True)):
             raise lease_lost(lease)
 
-    async def revoke(self, lease: int) -> None:
-        self.check()
-        if is_lease(lease):
-            with suppress(LeaseLost):
-                await self.client.call(_REVOKE, lease_request(lease))
+    async def _revoke(self, lease: int) -> None:
+        with suppress(LeaseLost):
+            await self.client.call(_REVOKE, lease_request(lease))
 
-    def watch(self, prefix: str) -> EtcdWatch:
-        validate_prefix(prefix)
+    def _watch(self, prefix: str) -> EtcdWatch:
         return EtcdWatch(self.client, self._keys, prefix, running=self.watches, check=self.check)
 
     async def close(self) -> None:
@@ -177,11 +147,6 @@ class EtcdStore:
         for watch in list(self.watches):
             watch.interrupt()
         self.watches.clear()
-
-    def check(self) -> None:
-        """Raise `Unavailable` if the store is closed."""
-        if self._closed:
-            raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
 
     def _entry(self, kv: KeyValue) -> Entry:
         return Entry(self._keys.decode(kv.key), kv.value, kv.mod_revision, kv.lease)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import accumulate, chain
 from typing import NamedTuple, TypeVar
 
-from ...errors import Conflict, Outcome, TooLarge, Unavailable
+from ...errors import Outcome, TooLarge, Unavailable
 from ...ports.log import (
     Bounds,
     LogGuarantees,
@@ -19,10 +19,10 @@ from ...ports.log import (
     validate_limit,
     validate_partition,
     validate_records,
-    validate_topic,
 )
 from ...ports.usage import Usage, queues_of
 from ..common.batching import Batcher
+from ..common.log import BaseLog
 from .clients import MAX_BATCH_BYTES, Appender, Place, Reader
 from .config import KafkaConfig
 from .pool import Pool
@@ -60,14 +60,13 @@ class _PartitionFacts(NamedTuple):
     topic_id: str = ""
 
 
-class KafkaLog:
+class KafkaLog(BaseLog):
     """Reads and appends with clients of librdkafka, in threads."""
 
     def __init__(self, config: KafkaConfig, topics: Topics, guarantees: LogGuarantees) -> None:
+        super().__init__(guarantees)
         self._config = config
         self._topics = topics
-        self._guarantees = guarantees
-        self._closed = False
         self._loop = asyncio.get_running_loop()
         self._known: dict[str, int] = {}
         """The partitions of topics that this client has seen. Some may have been deleted since."""
@@ -84,24 +83,16 @@ class KafkaLog:
         yield from queues_of(self.appenders, self.readers)
         yield from (each.usage("kafka appends") for each in self._appends.values())
 
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
-
-    async def create(self, topic: str, partitions: int) -> None:
-        validate_topic(topic, partitions, self._guarantees)
-        self._check()
-        known = await self._topics.create(self._name(topic), partitions)
-        if known != partitions:
-            raise Conflict(f"the topic {topic!r} has {known} partitions, not {partitions}")
-        self._known[topic] = partitions
+    async def _create(self, topic: str, partitions: int) -> int:
+        self._known[topic] = await self._topics.create(self._name(topic), partitions)
+        return self._known[topic]
 
     async def topics(self) -> dict[str, int]:
         self._check()
         return await self._topics.list()
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
-        validate_records(records, self._guarantees)
+        validate_records(records, self.guarantees)
         size = sum(map(_size, records))
         if size > MAX_BATCH_BYTES:
             raise TooLarge(f"{size} bytes in one append; the limit is {MAX_BATCH_BYTES}")
@@ -214,10 +205,6 @@ class KafkaLog:
         await self._prefetcher.close()
         await self.appenders.close()
         await self.readers.close()
-
-    def _check(self) -> None:
-        if self._closed:
-            raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
 
     def _name(self, topic: str) -> str:
         return topic if self._config.external else kafka_name(self._config.prefix, topic)

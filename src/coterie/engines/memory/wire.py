@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from ...errors import DeadlineExceeded, InvalidConfiguration, Outcome, TooLarge, Unavailable
+from ...ports.background import wait_at_most
 from ...ports.context import Metadata
 from ...ports.wire import Failure, Handlers, WireGuarantees
 from ..common.calls import ReceivedRequest
@@ -34,11 +35,7 @@ class MemoryListener:
         self._idle = asyncio.Event()
         self._idle.set()
         self._refuses = ""
-        self._address = wire.bind(address, self)
-
-    @property
-    def address(self) -> str:
-        return self._address
+        self.address: str = wire.bind(address, self)
 
     @property
     def pending(self) -> int:
@@ -47,7 +44,7 @@ class MemoryListener:
     def answer(self, call: MemoryCall, request: ReceivedRequest, *, stream: bool) -> None:
         """Start the handler of `request`. Raises `Unavailable` if the listener drains or is closed."""
         if self._refuses:
-            raise Unavailable(f"{self._address} {self._refuses}", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(f"{self.address} {self._refuses}", outcome=Outcome.NOT_APPLIED)
         self._calls[call] = None
         self._idle.clear()
         run = self._run_stream(call, request) if stream else self._run_request(call, request)
@@ -61,11 +58,7 @@ class MemoryListener:
 
     async def drain(self, timeout_s: float) -> int:
         self._refuses = self._refuses or "is shutting down"
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._idle.wait()
-        except TimeoutError:
-            pass
+        await wait_at_most(self._idle, timeout_s)
         return len(self._calls)
 
     def abort(self, why: str) -> None:
@@ -76,7 +69,7 @@ class MemoryListener:
             call.lose(why)
 
     async def close(self) -> None:
-        self.abort(f"{self._address} was closed")
+        self.abort(f"{self.address} was closed")
         me = asyncio.current_task()
         unwinding = [call.task for call in self._calls if call.task is not None and call.task is not me]
         if unwinding:
@@ -104,7 +97,7 @@ class MemoryListener:
         if not self._calls:
             self._idle.set()
         if task.cancelled():
-            call.lose(f"the handler at {self._address} was cancelled")
+            call.lose(f"the handler at {self.address} was cancelled")
             return
         error = task.exception()
         call.end(None if error is None else _copied(self._handlers.failure(error)))
@@ -115,13 +108,9 @@ class MemoryChannel:
 
     def __init__(self, wire: MemoryWire, address: str) -> None:
         self._wire = wire
-        self._address = address
+        self.address: str = address
         self._calls: dict[MemoryCall, None] = {}
         self._closed = False
-
-    @property
-    def address(self) -> str:
-        return self._address
 
     @property
     def pending(self) -> int:
@@ -178,12 +167,12 @@ class MemoryChannel:
 
     def _begin(self, request: ReceivedRequest, *, stream: bool) -> MemoryCall:
         if self._closed:
-            raise Unavailable(f"the channel to {self._address} is closed", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(f"the channel to {self.address} is closed", outcome=Outcome.NOT_APPLIED)
         if len(request.body) > WIRE.max_body_bytes:
             raise TooLarge(f"the body has {len(request.body)} bytes; the limit is {WIRE.max_body_bytes}")
         if request.deadline is not None and asyncio.get_running_loop().time() >= request.deadline:
             raise DeadlineExceeded("the call's time was over before it was sent", outcome=Outcome.NOT_APPLIED)
-        listener = self._wire.reach(self._address)
+        listener = self._wire.reach(self.address)
         call = MemoryCall(listener.node)
         listener.answer(call, request, stream=stream)
         self._calls[call] = None
@@ -191,7 +180,7 @@ class MemoryChannel:
 
     def _deliver(self, body: bytes) -> None:
         try:
-            listener = self._wire.reach(self._address)
+            listener = self._wire.reach(self.address)
         except Unavailable:
             return  # Datagrams may be lost.
         listener.deliver(body, self._wire.address)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
 
+from ...ports.background import wait_at_most
 from .jetstream import JetStream
 
 __all__ = ["Consumer"]
@@ -75,9 +76,7 @@ class Consumer:
             self._last_s = self._loop.time()
             ready()
             while not self._lost.is_set() and wanted() and self._loop.time() - self._last_s < _SILENCE_S:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_HEARTBEAT_S):
-                        await self._lost.wait()
+                await wait_at_most(self._lost, _HEARTBEAT_S)
             if self._error is not None:
                 raise self._error
         finally:

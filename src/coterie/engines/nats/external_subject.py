@@ -43,7 +43,7 @@ class NatsSubject:
         self._opening = asyncio.Lock()
         self._stream = ""
         self._connected = False
-        self._guarantees = LogGuarantees(
+        self.guarantees: LogGuarantees = LogGuarantees(
             engine="nats",
             durability=Durability.PROCESS_CRASH,
             scope=Scope.NETWORK,
@@ -51,10 +51,6 @@ class NatsSubject:
             max_partitions=1,
             sparse_offsets=True,
         )
-
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
 
     async def stream(self) -> str:
         """Return the stream that keeps the messages. The first call connects."""
@@ -81,7 +77,7 @@ class NatsSubject:
         return 0
 
     async def append(self, partition: int, records: Sequence[Record]) -> int:
-        validate_records(records, self._guarantees)
+        validate_records(records, self.guarantees)
         return await self.publish(records[0])
 
     async def publish(self, record: Record, id_: str = "") -> int:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...errors import Conflict, NotFound, Outcome, Unavailable
+from ...errors import Conflict, NotFound
 from ...ports.entropy import Entropy
 from ...ports.log import (
     Bounds,
@@ -24,10 +24,10 @@ from ...ports.log import (
     validate_limit,
     validate_partition,
     validate_records,
-    validate_topic,
 )
 from ...ports.store import ABSENT, Check, Commit, Put
 from ...ports.usage import Usage, queues_of
+from ..common.log import BaseLog
 from .jetstream import ApiError, JetStream
 from .notifications import Notifications, republish
 from .partition import SPAN, PartitionStream
@@ -50,7 +50,7 @@ class _Topic(NamedTuple):
     version: int
 
 
-class NatsLog:
+class NatsLog(BaseLog):
     """Topics, each with one stream a partition."""
 
     def __init__(
@@ -62,12 +62,11 @@ class NatsLog:
         replicas: int,
         entropy: Entropy,
     ) -> None:
+        super().__init__(guarantees)
         self._jetstream = jetstream
         self._store = store
         self._replicas = replicas
         self._entropy = entropy
-        self._guarantees = guarantees
-        self._closed = False
         self._topics: dict[str, _Topic] = {}
         """Topics that this client has seen. Some may have been deleted since."""
         self._streams: dict[str, PartitionStream] = {}
@@ -77,18 +76,11 @@ class NatsLog:
         """Return how full its queues and pools are."""
         return queues_of(*self._streams.values())
 
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
-
-    async def create(self, topic: str, partitions: int) -> None:
-        validate_topic(topic, partitions, self._guarantees)
+    async def _create(self, topic: str, partitions: int) -> int:
         while True:
             known = await self._find(topic)
             if known is not None:
-                if known.partitions != partitions:
-                    raise Conflict(f"the topic {topic!r} has {known.partitions} partitions, not {partitions}")
-                return
+                return known.partitions
             # The streams come first, so that a client can append as soon as it sees the topic.
             uid = self._entropy.identifier()
             try:
@@ -99,7 +91,7 @@ class NatsLog:
                 await self._delete_streams(uid, partitions)
             else:
                 self._topics[topic] = _Topic(uid, partitions, version)
-                return
+                return partitions
 
     async def topics(self) -> dict[str, int]:
         self._check()
@@ -114,7 +106,7 @@ class NatsLog:
         return found
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
-        validate_records(records, self._guarantees)
+        validate_records(records, self.guarantees)
         stream = await self._open(topic, partition)
         return await stream.append(records)
 
@@ -220,10 +212,6 @@ class NatsLog:
         self._streams.clear()
 
     # Topics and their streams
-
-    def _check(self) -> None:
-        if self._closed:
-            raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
 
     async def _commit(self, commit: Commit) -> int:
         return await self._store.apply(commit)

@@ -6,25 +6,13 @@ import asyncio
 from collections.abc import Iterable
 from weakref import WeakValueDictionary
 
-from ...errors import CoterieError, InvalidArgument, Outcome, Unavailable
+from ...errors import CoterieError, InvalidArgument
 from ...ports.entropy import Entropy
-from ...ports.store import (
-    Batch,
-    Change,
-    Commit,
-    Entry,
-    Page,
-    StoreGuarantees,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
+from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
 from ...ports.usage import Usage
 from ..common.batching import Batcher
-from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import FeedWatch
+from ..common.store import BaseStore
 from .follower import Follower
 from .jetstream import JetStream
 from .keyspace import Keyspace, View
@@ -47,16 +35,15 @@ _RETRY_S = 0.002
 _BEYOND_S = 2**50
 
 
-class NatsStore:
+class NatsStore(BaseStore):
     """A client of the store. It holds nothing but what it has read last, to save reads before commits."""
 
     def __init__(
         self, jetstream: JetStream, guarantees: StoreGuarantees, *, replicas: int, entropy: Entropy
     ) -> None:
+        super().__init__(guarantees)
         self._jetstream = jetstream
         self._entropy = entropy
-        self._guarantees = guarantees
-        self._closed = False
         config = jetstream.config
         self.keyspace: Keyspace = Keyspace(
             jetstream, f"{config.prefix}-store", replicas=replicas, entropy=entropy
@@ -87,14 +74,9 @@ class NatsStore:
         yield self._alone.usage("nats writes")
         yield self._together.usage("nats writes")
 
-    @property
-    def guarantees(self) -> StoreGuarantees:
-        return self._guarantees
-
     # Reading
 
-    async def get(self, key: str) -> Entry | None:
-        validate_key(key, self._guarantees.max_key_bytes)
+    async def _get(self, key: str) -> Entry | None:
         return await self.entry(key)
 
     async def entry(self, key: str) -> Entry | None:
@@ -112,9 +94,7 @@ class NatsStore:
         self._remember(zip(subjects, found, strict=True))
         return found
 
-    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
-        validate_scan(prefix, after, limit)
-        self.check()
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         if RESERVED in prefix:
             return Page((), (await self.keyspace.read(())).revision, more=False)
         return await self.page(prefix, after, limit)
@@ -135,9 +115,7 @@ class NatsStore:
 
     # Writing
 
-    async def commit(self, commit: Commit) -> int:
-        validate_commit(commit, self._guarantees)
-        validate_numbers(commit)
+    async def _commit(self, commit: Commit) -> int:
         return await self.apply(commit)
 
     async def apply(self, commit: Commit) -> int:
@@ -216,23 +194,16 @@ class NatsStore:
 
     # Leases
 
-    async def grant(self, ttl_s: float) -> int:
-        validate_ttl(ttl_s, self._guarantees)
-        self.check()
+    async def _grant(self, ttl_s: float) -> int:
         if ttl_s >= _BEYOND_S:
             raise InvalidArgument(f"a lease of nats must last less than {_BEYOND_S} s, not {ttl_s} s")
         return await self._leases.grant(ttl_s)
 
-    async def renew(self, lease: int) -> None:
-        self.check()
-        if not is_lease(lease):
-            raise lease_lost(lease)
+    async def _renew(self, lease: int) -> None:
         await self._leases.renew(lease)
 
-    async def revoke(self, lease: int) -> None:
-        self.check()
-        if is_lease(lease):
-            await self._leases.end(lease)
+    async def _revoke(self, lease: int) -> None:
+        await self._leases.end(lease)
 
     # Watches
 
@@ -241,19 +212,13 @@ class NatsStore:
         """How many watches there are."""
         return sum(len(follower.feed.watches) for follower in list(self._followers.values()))
 
-    def watch(self, prefix: str) -> FeedWatch:
-        validate_prefix(prefix)
+    def _watch(self, prefix: str) -> FeedWatch:
         filter_, _ = filter_of(prefix)
         follower = self._followers.get(filter_)
         if follower is None:
             follower = Follower(self._jetstream, self.keyspace, self, prefix)
             self._followers[filter_] = follower
         return FeedWatch(follower.feed, prefix)
-
-    def check(self) -> None:
-        """Raise `Unavailable` if the store is closed."""
-        if self._closed:
-            raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
 
     async def snapshot(self, prefix: str) -> tuple[int, Batch]:
         """Return all entries under `prefix`, for a watch that begins."""

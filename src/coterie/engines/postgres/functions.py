@@ -42,6 +42,15 @@ _SAFE = """
   END IF;
 """
 
+# Each batch ends with this. It records the answer, and rolls back a batch that was applied before.
+_RECORD = """
+  UPDATE @.sessions SET batch = p_batch, codes = o_codes, numbers = o_numbers, seen = clock_timestamp()
+    WHERE id = p_session AND batch < p_batch;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'batch % of % was applied before', p_batch, p_session USING ERRCODE = 'CT001';
+  END IF;
+"""
+
 # Each place is a partition with the number of records for it. The answer is the offset of the first one, or
 # with the code 1, if there is no such place, the number of partitions that the topic has.
 _APPEND = """
@@ -72,11 +81,7 @@ BEGIN
       extract(epoch FROM clock_timestamp())::double precision, r.record
     FROM unnest(p_places, p_ordinals, p_records) AS r (place, ordinal, record)
     WHERE v_bases[r.place] IS NOT NULL;
-  UPDATE @.sessions SET batch = p_batch, codes = o_codes, numbers = o_numbers, seen = clock_timestamp()
-    WHERE id = p_session AND batch < p_batch;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'batch % of % was applied before', p_batch, p_session USING ERRCODE = 'CT001';
-  END IF;
+  {record}
 END $body$;
 """
 
@@ -151,15 +156,13 @@ BEGIN
     o_codes := '{1}';
     o_numbers := ARRAY[coalesce((SELECT partitions FROM @.topics WHERE name = p_topic), 0)];
   END IF;
-  UPDATE @.sessions SET batch = p_batch, codes = o_codes, numbers = o_numbers, seen = clock_timestamp()
-    WHERE id = p_session AND batch < p_batch;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'batch % of % was applied before', p_batch, p_session USING ERRCODE = 'CT001';
-  END IF;
+  {record}
 END $body$;
 """
 
-SCHEMA = f"{_TABLES}{STORE_TABLES}{STORE}{_APPEND}{_APPEND_HERE}{_TOPICS}".replace(
-    "{safe}", _SAFE.strip()
-).replace("{format}", str(FORMAT))
+SCHEMA = (
+    f"{_TABLES}{STORE_TABLES}{STORE}{_APPEND}{_APPEND_HERE}{_TOPICS}".replace("{safe}", _SAFE.strip())
+    .replace("{record}", _RECORD.strip())
+    .replace("{format}", str(FORMAT))
+)
 """Everything that is made once, with `@` for the name of the schema."""

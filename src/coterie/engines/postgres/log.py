@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import Conflict, CorruptData, Outcome, TooLarge, Unavailable
+from ...errors import CorruptData, TooLarge, Unavailable
 from ...ports.entropy import Entropy
 from ...ports.log import (
     Bounds,
@@ -27,10 +27,10 @@ from ...ports.log import (
     validate_limit,
     validate_partition,
     validate_records,
-    validate_topic,
 )
 from ...ports.usage import Usage
 from ..common.batching import Batcher
+from ..common.log import BaseLog
 from .lane import Answer, Lane
 from .poller import Poller
 from .pool import QUERY_CONNECTIONS, Pool
@@ -138,13 +138,13 @@ def unpack_appends(appends: Sequence[Append], answer: Answer) -> list[int | Exce
     return results
 
 
-class PostgresLog:
+class PostgresLog(BaseLog):
     """Topics and records are rows of the engine's schema."""
 
     def __init__(self, pool: Pool, poller: Poller, guarantees: LogGuarantees, entropy: Entropy) -> None:
+        super().__init__(guarantees)
         self._pool = pool
         self._poller = poller
-        self._guarantees = guarantees
         self._quick, self._large, self._append, self._append_here = (
             statement.replace("@", pool.config.schema)
             for statement in (_READ_QUICKLY, _READ_LARGE, _APPEND, _APPEND_HERE)
@@ -161,29 +161,23 @@ class PostgresLog:
         )
         self._record_bytes = math.inf
         """The average size of the records that were read last."""
-        self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done once the log is closed, for readers that wait."""
 
     def queues(self) -> Iterable[Usage]:
         """Return how full its queues and pools are."""
         yield self._reads.usage("postgres reads")
 
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
-
-    async def create(self, topic: str, partitions: int) -> None:
-        validate_topic(topic, partitions, self._guarantees)
-        self._check()
+    async def _create(self, topic: str, partitions: int) -> int:
         [[found]] = await self._pool.query("SELECT @.create_topic($1, $2)", topic, partitions)
-        if found != partitions:
-            raise Conflict(f"the topic {topic!r} has {found} partitions, not {partitions}")
+        return int(found)
 
     async def topics(self) -> dict[str, int]:
         self._check()
         return dict(await self._pool.query("SELECT name, partitions FROM @.topics ORDER BY name"))
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
-        validate_records(records, self._guarantees)
+        validate_records(records, self.guarantees)
         self._check()
         self._validate_place(topic, partition)
         encoded = [_encode(record) for record in records]
@@ -236,7 +230,7 @@ class PostgresLog:
                 self._poller.wait_record((topic, partition), id_, clamp_offset(offset))
             )
             try:
-                await asyncio.wait({appended, self._closed}, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({appended, self._ended}, return_when=asyncio.FIRST_COMPLETED)
                 self._check()
                 appended.result()  # The poller has seen the record, in the topic with this id.
             finally:
@@ -262,12 +256,9 @@ class PostgresLog:
         self._poller.wake()
 
     async def close(self) -> None:
-        if not self._closed.done():
-            self._closed.set_result(None)
-
-    def _check(self) -> None:
-        if self._closed.done():
-            raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
+        if not self._closed:
+            self._closed = True
+            self._ended.set_result(None)
 
     def _validate_place(self, topic: str, partition: int) -> None:
         validate_partition(topic, partition)

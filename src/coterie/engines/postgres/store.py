@@ -7,26 +7,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from ...errors import Conflict, Outcome, Unavailable
+from ...errors import Conflict
 from ...ports.entropy import Entropy
-from ...ports.store import (
-    Batch,
-    Check,
-    Commit,
-    Entry,
-    Page,
-    StoreGuarantees,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
+from ...ports.store import Batch, Check, Commit, Entry, Page, StoreGuarantees
 from ...ports.usage import Usage
 from ..common.batching import Batcher
-from ..common.commits import is_lease, lease_lost, validate_numbers
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
+from ..common.store import BaseStore
 from .changes import Changes
 from .connection import PostgresConnection
 from .lane import Lane
@@ -65,7 +53,7 @@ SELECT key, version, EXISTS (SELECT FROM ended) AS ended FROM surplus
 _AT_ONCE = 50
 
 
-class PostgresStore:
+class PostgresStore(BaseStore):
     """Linearizable: every read is of the primary, and sees what was committed before it was sent."""
 
     db_system: str = "postgresql"
@@ -79,12 +67,12 @@ class PostgresStore:
         guarantees: StoreGuarantees,
         entropy: Entropy,
     ) -> None:
+        super().__init__(guarantees)
         self._pool = pool
         self._get_connection = gets
         self._poller = poller
-        self._guarantees = guarantees
         config = pool.config
-        self._get, self._get_many = (text.replace("@", config.schema) for text in (_GET, _GET_MANY))
+        self._get_one, self._get_many = (text.replace("@", config.schema) for text in (_GET, _GET_MANY))
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, config, max_batch=config.max_batch, merge_equal=True
         )
@@ -94,7 +82,6 @@ class PostgresStore:
             pool.add(), config, entropy, pack=lambda each: (self._call_apply, pack(True, each)), unpack=unpack
         )
         """Commits that wait for locks, so that other commits need not wait behind them."""
-        self._closed = False
         self.feed: Feed = Feed(self, _nothing)
         self.changes: Changes = Changes(pool.add(), config, self.feed)
 
@@ -102,28 +89,20 @@ class PostgresStore:
         """Return how full its queues and pools are."""
         yield self._gets.usage("postgres reads")
 
-    @property
-    def guarantees(self) -> StoreGuarantees:
-        return self._guarantees
-
-    async def get(self, key: str) -> Entry | None:
-        validate_key(key, self._guarantees.max_key_bytes)
-        self.check()
+    async def _get(self, key: str) -> Entry | None:
         return await self._gets.ask(key)
 
     async def _get_all(self, keys: list[str], deadline: float) -> list[Entry | None]:
         """Read several keys by one query, on a connection that serves nothing else."""
         connection = self._get_connection
         if len(keys) == 1:
-            rows = await connection.fetch_now(self._get, (keys[0],), deadline)
+            rows = await connection.fetch_now(self._get_one, (keys[0],), deadline)
             return [Entry(keys[0], *rows[0]) if rows else None]
         rows = await connection.fetch_now(self._get_many, (keys,), deadline)
         found = {row[0]: Entry(*row) for row in rows}
         return [found.get(key) for key in keys]
 
-    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
-        validate_scan(prefix, after, limit)
-        self.check()
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         if "\0" in prefix:
             return Page((), 0, more=False)  # The server takes no NUL, and no key has one.
         # The keys beyond "a\0b" are those beyond "a".
@@ -132,10 +111,7 @@ class PostgresStore:
         entries = tuple(Entry(*row) for row in rows[:limit])
         return Page(entries, max((entry.version for entry in entries), default=0), more=len(rows) > limit)
 
-    async def commit(self, commit: Commit) -> int:
-        validate_commit(commit, self._guarantees)
-        validate_numbers(commit)
-        self.check()
+    async def _commit(self, commit: Commit) -> int:
         if not (commit.puts or commit.deletes or commit.fences or commit.ranges):
             return await self._check_versions(commit.checks)
         size = sum(len(put.value) for put in commit.puts)
@@ -165,23 +141,16 @@ class PostgresStore:
         last: int = row["last"]
         return last
 
-    async def grant(self, ttl_s: float) -> int:
-        validate_ttl(ttl_s, self._guarantees)
-        self.check()
+    async def _grant(self, ttl_s: float) -> int:
         lease = await self._apply(grant(ttl_s))
         self._poller.wake()  # It may be the next lease to end.
         return lease
 
-    async def renew(self, lease: int) -> None:
-        self.check()
-        if not is_lease(lease):
-            raise lease_lost(lease)
+    async def _renew(self, lease: int) -> None:
         await self._apply(renew(lease))
 
-    async def revoke(self, lease: int) -> None:
-        self.check()
-        if is_lease(lease):
-            await self.end_lease(lease, due=False)
+    async def _revoke(self, lease: int) -> None:
+        await self.end_lease(lease, due=False)
 
     async def on_poll(self, due: Sequence[int], prune: bool) -> None:
         """End the leases that are due, and show changes to the watches."""
@@ -208,8 +177,7 @@ class PostgresStore:
         with suppress(Conflict):
             await self.commit(Commit((), tuple(check.key for check in checks), checks))
 
-    def watch(self, prefix: str) -> FeedWatch:
-        validate_prefix(prefix)
+    def _watch(self, prefix: str) -> FeedWatch:
         return FeedWatch(self.feed, prefix)
 
     async def close(self) -> None:
@@ -217,11 +185,6 @@ class PostgresStore:
         self.feed.lose_track()
 
     # For the watches.
-
-    def check(self) -> None:
-        """Raise `Unavailable` if the store is closed."""
-        if self._closed:
-            raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
 
     async def snapshot(self, prefix: str) -> tuple[int, Batch]:
         """Return all entries under `prefix`, and their place among the polls."""

@@ -206,11 +206,7 @@ BEGIN
   IF p_relaxed OR NOT v_wrote THEN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
-  UPDATE @.sessions SET batch = p_batch, codes = o_codes, numbers = o_numbers, seen = clock_timestamp()
-    WHERE id = p_session AND batch < p_batch;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'batch % of % was applied before', p_batch, p_session USING ERRCODE = 'CT001';
-  END IF;
+  {record}
 END $body$;
 """
 
@@ -250,11 +246,7 @@ BEGIN
   IF p_relaxed OR v_version IS NULL THEN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
-  UPDATE @.sessions SET batch = p_batch, codes = o_codes, numbers = o_numbers, seen = clock_timestamp()
-    WHERE id = p_session AND batch < p_batch;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'batch % of % was applied before', p_batch, p_session USING ERRCODE = 'CT001';
-  END IF;
+  {record}
 END $body$;
 """
 
@@ -296,4 +288,4 @@ END $body$;
 """
 
 STORE = f"{_LOCKS}{_APPLY}{_PUT}{_END_LEASE}".replace("{begin}", _BEGIN.strip())
-"""The functions and procedures, with `{safe}` for what keeps commits durable."""
+"""The functions and procedures, with `{safe}` to keep commits durable and `{record}` to record a batch."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import Conflict, NotFound, Outcome, TooLarge, Unavailable
+from ...errors import NotFound, TooLarge
 from ...ports.log import (
     Bounds,
     LogGuarantees,
@@ -19,8 +19,8 @@ from ...ports.log import (
     validate_limit,
     validate_partition,
     validate_records,
-    validate_topic,
 )
+from ..common.log import BaseLog
 from . import scripts
 from .client import Client, Word
 from .follower import Follower
@@ -45,27 +45,18 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 _decode = msgspec.msgpack.Decoder(list[_Row]).decode
 
 
-class RedisLog:
+class RedisLog(BaseLog):
     """Each call is one script of the server."""
 
     def __init__(self, client: Client, follower: Follower, guarantees: LogGuarantees) -> None:
+        super().__init__(guarantees)
         self._client = client
         self._follower = follower
-        self._guarantees = guarantees
-        self._closed = False
         self._uids: dict[str, bytes] = {}
         """The id that each topic last had. It saves `wait` a round trip."""
 
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
-
-    async def create(self, topic: str, partitions: int) -> None:
-        validate_topic(topic, partitions, self._guarantees)
-        self._check()
-        known = int(await self._client.run(scripts.CREATE, topic, partitions))
-        if known != partitions:
-            raise Conflict(f"the topic {topic!r} has {known} partitions, not {partitions}")
+    async def _create(self, topic: str, partitions: int) -> int:
+        return int(await self._client.run(scripts.CREATE, topic, partitions))
 
     async def topics(self) -> dict[str, int]:
         self._check()
@@ -74,7 +65,7 @@ class RedisLog:
         return {name.decode(): int(known.split()[0]) for name, known in pairs}
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
-        validate_records(records, self._guarantees)
+        validate_records(records, self.guarantees)
         blobs = [_encode(record) for record in records]
         size = sum(map(len, blobs))
         if size > _MAX_APPEND_BYTES:
@@ -128,10 +119,6 @@ class RedisLog:
     async def close(self) -> None:
         self._closed = True
         self._follower.readers.wake_all()
-
-    def _check(self) -> None:
-        if self._closed:
-            raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
 
     async def _run(self, script: scripts.Script, topic: str, partition: int, *arguments: Word) -> list[Any]:
         """Run a script on a partition. Raises `NotFound` if there is none."""

@@ -4,22 +4,11 @@ from __future__ import annotations
 
 import math
 
-from ...errors import Conflict, Fenced, InvalidArgument, LeaseLost, Outcome, Unavailable
-from ...ports.store import (
-    Batch,
-    Change,
-    Commit,
-    Entry,
-    Page,
-    StoreGuarantees,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
-from ..common.commits import is_lease, lease_lost, validate_numbers
+from ...errors import Conflict, Fenced, InvalidArgument, LeaseLost
+from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
+from ..common.commits import lease_lost
 from ..common.feed import Feed, FeedWatch
+from ..common.store import BaseStore
 from . import scripts
 from .client import Client, Word
 from .config import RedisConfig
@@ -34,64 +23,47 @@ _TOKENS = 2**63
 _BEYOND_UTF8 = b"\xff"
 
 
-class RedisStore:
+class RedisStore(BaseStore):
     """Each call is one script, and the server runs one script after the other."""
 
     def __init__(
         self, client: Client, follower: Follower, config: RedisConfig, guarantees: StoreGuarantees
     ) -> None:
-        self._guarantees = guarantees
-        self._closed = False
+        super().__init__(guarantees)
         self._run = client.run
         self._keep = config.max_kept_changes
         self.feed: Feed = Feed(self, follower.follow)
         follower.feed = self.feed
 
-    @property
-    def guarantees(self) -> StoreGuarantees:
-        return self._guarantees
-
-    async def get(self, key: str) -> Entry | None:
-        validate_key(key, self._guarantees.max_key_bytes)
-        self.check()
+    async def _get(self, key: str) -> Entry | None:
         row = await self._run(scripts.GET, self._keep, key)
         return None if row is None else _entry(key, row)
 
-    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
-        validate_scan(prefix, after, limit)
-        self.check()
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         low, high = _range(prefix.encode(), after.encode())
         revision, more, rows = await self._run(scripts.SCAN, self._keep, low, high, limit + 1, 1)
         return Page(_entries(rows), int(revision), more == b"1")
 
-    async def commit(self, commit: Commit) -> int:
-        validate_commit(commit, self._guarantees)
-        self.check()
+    async def _commit(self, commit: Commit) -> int:
         answer = await self._run(scripts.COMMIT, self._keep, *_arguments(commit))
         if answer[0] == b"ok":
             return int(answer[1])
         raise _refusal(commit, answer)
 
-    async def grant(self, ttl_s: float) -> int:
-        validate_ttl(ttl_s, self._guarantees)
-        self.check()
+    async def _grant(self, ttl_s: float) -> int:
         ttl_us = math.ceil(ttl_s * 1e6)
         if ttl_us >= _MAX_LEASE_US:
             raise InvalidArgument(f"a lease of redis must last less than a century, not {ttl_s} s")
         return int(await self._run(scripts.GRANT, self._keep, ttl_us))
 
-    async def renew(self, lease: int) -> None:
-        self.check()
-        if not is_lease(lease) or not await self._run(scripts.RENEW, self._keep, lease):
+    async def _renew(self, lease: int) -> None:
+        if not await self._run(scripts.RENEW, self._keep, lease):
             raise lease_lost(lease)
 
-    async def revoke(self, lease: int) -> None:
-        self.check()
-        if is_lease(lease):
-            await self._run(scripts.REVOKE, self._keep, lease)
+    async def _revoke(self, lease: int) -> None:
+        await self._run(scripts.REVOKE, self._keep, lease)
 
-    def watch(self, prefix: str) -> FeedWatch:
-        validate_prefix(prefix)
+    def _watch(self, prefix: str) -> FeedWatch:
         return FeedWatch(self.feed, prefix)
 
     async def close(self) -> None:
@@ -99,11 +71,6 @@ class RedisStore:
         self.feed.lose_track()
 
     # For the watches.
-
-    def check(self) -> None:
-        """Raise `Unavailable` if the store is closed."""
-        if self._closed:
-            raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
 
     async def snapshot(self, prefix: str) -> tuple[int, Batch]:
         """Return all entries under `prefix`, read by one script, so that no commit is shown in part."""
@@ -130,7 +97,6 @@ def _entries(rows: list[bytes]) -> tuple[Entry, ...]:
 
 
 def _arguments(commit: Commit) -> list[Word]:
-    validate_numbers(commit)
     words: list[Word] = [
         len(commit.fences),
         len(commit.checks),

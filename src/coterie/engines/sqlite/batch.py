@@ -14,8 +14,9 @@ from typing import Any
 
 import msgspec
 
-from ...errors import Conflict, CoterieError, Fenced, NotFound, Outcome, Unavailable
+from ...errors import Conflict, CoterieError, Fenced, Outcome, Unavailable
 from ...ports.clock import Clock
+from ...ports.log import no_partition
 from ...ports.store import ABSENT, Change, Fence, Put, Range
 from ..common.commits import lease_lost
 from ..common.prefixes import end_of
@@ -381,21 +382,15 @@ class Applier:
     # Topics
 
     def _topic(self, topic: str, partition: int) -> int:
-        found = self._topics.get(topic)
-        if found is None:
-            raise NotFound(f"there is no topic {topic!r}", hint="create it first")
-        if not 0 <= partition < found[1]:
-            raise NotFound(f"the topic {topic!r} has partitions 0 to {found[1] - 1}, not {partition}")
-        return found[0]
+        id_, partitions = self._topics.get(topic, (0, 0))
+        if not 0 <= partition < partitions:
+            raise no_partition(topic, partition, partitions)
+        return id_
 
     def _create_topic(self, operation: CreateTopic) -> int:
         found = self._topics.get(operation.topic)
         if found is not None:
-            if found[1] != operation.partitions:
-                raise Conflict(
-                    f"the topic {operation.topic!r} has {found[1]} partitions, not {operation.partitions}"
-                )
-            return 0
+            return found[1]
         id_: int = self._next_topic
         self._next_topic += 1
         self._execute("UPDATE meta SET value = ? WHERE name = 'next_topic'", (self._next_topic,))
@@ -404,7 +399,7 @@ class Applier:
         self._sql.executemany("INSERT INTO bounds VALUES (?, ?, 0, 0)", bounds)
         self._ends.update(dict.fromkeys(bounds, 0))
         self._topics[operation.topic] = (id_, operation.partitions)
-        return 0
+        return operation.partitions
 
     def _delete_topic(self, operation: DeleteTopic) -> int:
         found = self._topics.pop(operation.topic, None)

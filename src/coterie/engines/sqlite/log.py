@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from ...errors import NotFound, Outcome, TooLarge, Unavailable
+from ...errors import NotFound, TooLarge
 from ...ports.log import (
     Bounds,
     LogGuarantees,
@@ -21,8 +21,8 @@ from ...ports.log import (
     validate_limit,
     validate_partition,
     validate_records,
-    validate_topic,
 )
+from ..common.log import BaseLog
 from .member import Member
 from .operations import Append, CreateTopic, DeleteTopic, Trim
 from .schema import OpenFile, foreign
@@ -41,34 +41,27 @@ _decode = msgspec.msgpack.Decoder(Record).decode
 _MAX_APPEND_BYTES = 128 * 1024 * 1024
 
 
-class SqliteLog:
+class SqliteLog(BaseLog):
     """Topics as rows of the same file, written by the same writer as the store."""
 
     def __init__(
         self, member: Member, reader: sqlite3.Connection, file: OpenFile, guarantees: LogGuarantees
     ) -> None:
+        super().__init__(guarantees)
         self._member = member
         self._path = member.config.path
         self._sql = reader
         self._file = file
-        self._closed = False
-        self._guarantees = guarantees
 
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
-
-    async def create(self, topic: str, partitions: int) -> None:
-        validate_topic(topic, partitions, self._guarantees)
-        self._check()
-        await self._member.submit(CreateTopic(topic, partitions))
+    async def _create(self, topic: str, partitions: int) -> int:
+        return await self._member.submit(CreateTopic(topic, partitions))
 
     async def topics(self) -> dict[str, int]:
         self._check()
         return dict(self._rows("SELECT name, partitions FROM topics ORDER BY name", ()))
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
-        validate_records(records, self._guarantees)
+        validate_records(records, self.guarantees)
         self._check()
         validate_partition(topic, partition)
         size = sum(len(record.value) for record in records)
@@ -127,8 +120,7 @@ class SqliteLog:
         self._member.notifier.readers.wake_all()
 
     def _check(self) -> None:
-        if self._closed:
-            raise Unavailable("the log is closed", outcome=Outcome.NOT_APPLIED)
+        super()._check()
         self._file.check_for_read()
 
     def _rows(self, statement: str, values: tuple[object, ...]) -> list[Any]:

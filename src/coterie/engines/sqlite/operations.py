@@ -58,6 +58,8 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
 
 class CreateTopic(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """Results in the number of partitions that the topic has."""
+
     topic: str
     partitions: int
 

@@ -7,23 +7,10 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 
-from ...errors import Outcome, Unavailable
-from ...ports.store import (
-    Batch,
-    Change,
-    Commit,
-    Entry,
-    Page,
-    StoreGuarantees,
-    validate_commit,
-    validate_key,
-    validate_prefix,
-    validate_scan,
-    validate_ttl,
-)
-from ..common.commits import is_lease, lease_lost, validate_numbers
+from ...ports.store import Batch, Change, Commit, Entry, Page, StoreGuarantees
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import end_of
+from ..common.store import BaseStore
 from .member import Member
 from .operations import DoCommit, Grant, Renew, Revoke
 from .schema import OpenFile, connect, foreign
@@ -38,37 +25,28 @@ _SNAPSHOT_PAGE = 1000
 """How many entries of a snapshot are read before others have their turn."""
 
 
-class SqliteStore:
+class SqliteStore(BaseStore):
     """Linearizable: a commit is acknowledged after the file has it, so every later read sees it."""
 
     def __init__(
         self, member: Member, reader: sqlite3.Connection, file: OpenFile, guarantees: StoreGuarantees
     ) -> None:
+        super().__init__(guarantees)
         self._member = member
         self._path = member.config.path
         self._execute = reader.execute
         self._file = file
-        self._closed = False
         self.feed: Feed = Feed(self, member.subscribe)
         member.notifier.feed = self.feed
-        self._guarantees = guarantees
 
-    @property
-    def guarantees(self) -> StoreGuarantees:
-        return self._guarantees
-
-    async def get(self, key: str) -> Entry | None:
-        validate_key(key, self._guarantees.max_key_bytes)
-        self.check()
+    async def _get(self, key: str) -> Entry | None:
         try:
             row = self._execute(_GET, (key,)).fetchone()
         except sqlite3.Error as error:
             raise foreign(error, self._path) from error
         return None if row is None else Entry(key, row[0], row[1], row[2])
 
-    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
-        validate_scan(prefix, after, limit)
-        self.check()
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page:
         try:
             revision = _revision(self._execute)
             rows = _rows(self._execute, prefix, after, limit + 1)
@@ -79,30 +57,19 @@ class SqliteStore:
             await asyncio.sleep(0)  # Others have their turn before the next page.
         return page
 
-    async def commit(self, commit: Commit) -> int:
-        validate_commit(commit, self._guarantees)
-        validate_numbers(commit)  # A number that SQLite cannot store would fail the whole batch.
-        self.check()
+    async def _commit(self, commit: Commit) -> int:
         return await self._member.submit(DoCommit(commit))
 
-    async def grant(self, ttl_s: float) -> int:
-        validate_ttl(ttl_s, self._guarantees)
-        self.check()
+    async def _grant(self, ttl_s: float) -> int:
         return await self._member.submit(Grant(ttl_s))
 
-    async def renew(self, lease: int) -> None:
-        self.check()
-        if not is_lease(lease):
-            raise lease_lost(lease)
+    async def _renew(self, lease: int) -> None:
         await self._member.submit(Renew(lease))
 
-    async def revoke(self, lease: int) -> None:
-        self.check()
-        if is_lease(lease):
-            await self._member.submit(Revoke(lease))
+    async def _revoke(self, lease: int) -> None:
+        await self._member.submit(Revoke(lease))
 
-    def watch(self, prefix: str) -> FeedWatch:
-        validate_prefix(prefix)
+    def _watch(self, prefix: str) -> FeedWatch:
         return FeedWatch(self.feed, prefix)
 
     async def close(self) -> None:
@@ -134,8 +101,7 @@ class SqliteStore:
 
     def check(self) -> None:
         """Raise `Unavailable` if the store is closed, or its file was removed or replaced."""
-        if self._closed:
-            raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
+        super().check()
         self._file.check_for_read()
 
 

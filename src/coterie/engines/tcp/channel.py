@@ -11,6 +11,7 @@ from math import inf
 from typing import Any
 
 from ...errors import DeadlineExceeded, Outcome, PermissionDenied, ProtocolError, Unavailable
+from ...ports.background import cancel_and_wait
 from ...ports.context import Metadata
 from ...ports.entropy import Entropy
 from ...ports.tls import Contexts
@@ -329,8 +330,7 @@ class TcpChannel:
             return
         self.closed = True
         if self._connecting is not None:
-            self._connecting.cancel()
-            await asyncio.gather(self._connecting, return_exceptions=True)
+            await cancel_and_wait([self._connecting])
         for connection in (self._connection, *self.replaced):
             if connection is not None and connection.open:
                 await self._disconnect(connection)

@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -21,6 +21,7 @@ from ...errors import (
     ProtocolError,
     Unavailable,
 )
+from ...ports.background import wait_at_most
 from ...ports.forks import keep_from_children, return_to_children
 from ...ports.repeats import Repeats
 from ...ports.usage import Usage
@@ -446,9 +447,7 @@ class TcpListener:
         self._idle.clear()
         self.check_idle()
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await self._idle.wait()
+            await wait_at_most(self._idle, timeout_s)
         finally:
             self.drained = True
         return self.pending

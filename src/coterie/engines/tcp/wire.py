@@ -29,17 +29,13 @@ class TcpWire:
         self._closed = False
         self._listeners: list[TcpListener] = []
         self._channels: dict[TcpChannel, None] = {}  # in the order in which they were opened
-        self._guarantees = WireGuarantees(
+        self.guarantees: WireGuarantees = WireGuarantees(
             engine="tcp",
             scope=Scope.NETWORK,
             max_body_bytes=self._config.max_body_bytes,
             encrypted=self._config.credentials is not None,
             authenticated=bool(self._config.cluster_key) or self._config.credentials is not None,
         )
-
-    @property
-    def guarantees(self) -> WireGuarantees:
-        return self._guarantees
 
     async def listen(self, address: str, handlers: Handlers) -> TcpListener:
         where = Address.parse(address)

@@ -50,23 +50,15 @@ class StandInClient:
     name = "simulated"
 
     def __init__(self, server: StandInServer, source: Stack) -> None:
-        self._store = StandInStore(EngineConnection(server, source))
-        self._log = StandInLog(EngineConnection(server, source))
-
-    @property
-    def store(self) -> StandInStore:
-        return self._store
-
-    @property
-    def log(self) -> StandInLog:
-        return self._log
+        self.store: StandInStore = StandInStore(EngineConnection(server, source))
+        self.log: StandInLog = StandInLog(EngineConnection(server, source))
 
     def statistics(self) -> dict[str, int | float | str]:
-        return {"watches": self._store.watches}
+        return {"watches": self.store.watches}
 
     async def close(self) -> None:
-        await self._store.close()
-        await self._log.close()
+        await self.store.close()
+        await self.log.close()
 
 
 class StandInStore:
@@ -78,7 +70,7 @@ class StandInStore:
         self._inner: MemoryStore = connection.server.memory.store
         self._open: dict[StandInWatch, None] = {}
         weak = self._server.weak
-        self._guarantees = StoreGuarantees(
+        self.guarantees: StoreGuarantees = StoreGuarantees(
             engine="simulated",
             consistency=Consistency.LINEARIZABLE,
             durability=Durability.MACHINE_LOSS,
@@ -89,15 +81,11 @@ class StandInStore:
         )
 
     @property
-    def guarantees(self) -> StoreGuarantees:
-        return self._guarantees
-
-    @property
     def watches(self) -> int:
         return len(self._open)
 
     async def get(self, key: str) -> Entry | None:
-        validate_key(key, self._guarantees.max_key_bytes)
+        validate_key(key, self.guarantees.max_key_bytes)
         return await self._connection.call(lambda: self._server.get(key))
 
     async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
@@ -105,11 +93,11 @@ class StandInStore:
         return await self._connection.call(lambda: self._inner.scan(prefix, after=after, limit=limit))
 
     async def commit(self, commit: Commit) -> int:
-        validate_commit(commit, self._guarantees)
+        validate_commit(commit, self.guarantees)
         return await self._connection.call(lambda: self._inner.commit(commit), writes=True)
 
     async def grant(self, ttl_s: float) -> int:
-        validate_ttl(ttl_s, self._guarantees)
+        validate_ttl(ttl_s, self.guarantees)
         return await self._connection.call(lambda: self._inner.grant(ttl_s), writes=True)
 
     async def renew(self, lease: int) -> None:
@@ -216,13 +204,9 @@ class StandInLog:
     def __init__(self, connection: EngineConnection) -> None:
         self._connection = connection
         self._inner: MemoryLog = connection.server.memory.log
-        self._guarantees = LogGuarantees(
+        self.guarantees: LogGuarantees = LogGuarantees(
             engine="simulated", durability=Durability.MACHINE_LOSS, scope=Scope.NETWORK
         )
-
-    @property
-    def guarantees(self) -> LogGuarantees:
-        return self._guarantees
 
     async def create(self, topic: str, partitions: int) -> None:
         await self._connection.call(lambda: self._inner.create(topic, partitions), writes=True)

@@ -1,0 +1,96 @@
+"""`BaseStore`: what each engine's `Store` does before it turns to its database."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from ...errors import Outcome, Unavailable
+from ...ports.store import (
+    Commit,
+    Entry,
+    Page,
+    StoreGuarantees,
+    Watch,
+    validate_commit,
+    validate_key,
+    validate_prefix,
+    validate_scan,
+    validate_ttl,
+)
+from .commits import is_lease, lease_lost, validate_numbers
+
+__all__ = ["BaseStore"]
+
+
+class BaseStore(ABC):
+    """A `Store` that refuses invalid arguments, and all calls once it is closed.
+
+    Every other call goes to the abstract method of the same name. A lease that these get is one that
+    `grant` may have returned.
+    """
+
+    def __init__(self, guarantees: StoreGuarantees) -> None:
+        self.guarantees: StoreGuarantees = guarantees
+        self._closed = False
+
+    def check(self) -> None:
+        """Raise `Unavailable` if the store is closed."""
+        if self._closed:
+            raise Unavailable("the store is closed", outcome=Outcome.NOT_APPLIED)
+
+    async def get(self, key: str) -> Entry | None:
+        validate_key(key, self.guarantees.max_key_bytes)
+        self.check()
+        return await self._get(key)
+
+    async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
+        validate_scan(prefix, after, limit)
+        self.check()
+        return await self._scan(prefix, after, limit)
+
+    async def commit(self, commit: Commit) -> int:
+        validate_commit(commit, self.guarantees)
+        validate_numbers(commit)  # A number that the database cannot store would fail a whole batch.
+        self.check()
+        return await self._commit(commit)
+
+    async def grant(self, ttl_s: float) -> int:
+        validate_ttl(ttl_s, self.guarantees)
+        self.check()
+        return await self._grant(ttl_s)
+
+    async def renew(self, lease: int) -> None:
+        self.check()
+        if not is_lease(lease):
+            raise lease_lost(lease)
+        await self._renew(lease)
+
+    async def revoke(self, lease: int) -> None:
+        self.check()
+        if is_lease(lease):
+            await self._revoke(lease)
+
+    def watch(self, prefix: str) -> Watch:
+        validate_prefix(prefix)
+        return self._watch(prefix)
+
+    @abstractmethod
+    async def _get(self, key: str) -> Entry | None: ...
+
+    @abstractmethod
+    async def _scan(self, prefix: str, after: str, limit: int) -> Page: ...
+
+    @abstractmethod
+    async def _commit(self, commit: Commit) -> int: ...
+
+    @abstractmethod
+    async def _grant(self, ttl_s: float) -> int: ...
+
+    @abstractmethod
+    async def _renew(self, lease: int) -> None: ...
+
+    @abstractmethod
+    async def _revoke(self, lease: int) -> None: ...
+
+    @abstractmethod
+    def _watch(self, prefix: str) -> Watch: ...
