@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
+from virtual import virtual
 
 from coterie.errors import Unavailable
 from coterie.ports.background import Background, backoff_s, cancel_and_wait, wait_at_most
@@ -56,6 +57,26 @@ async def test_a_task_that_fails_is_logged_and_runs_again(
     assert runs == 3
     assert [record.levelno for record in caplog.records] == [level, level]
     assert caplog.text.count("the sweeper failed and runs again in") == 2
+
+
+@virtual
+async def test_a_repeated_task_waits_first_outlives_a_failure_and_ends_when_stopped() -> None:
+    background, runs = Background(lambda: 0.0), 0
+
+    async def work() -> None:
+        nonlocal runs
+        runs += 1
+        if runs == 2:
+            raise Unavailable("cut off")
+
+    background.every("the sweeper", 60, work)
+    await asyncio.sleep(30)
+    assert runs == 0
+    await asyncio.sleep(180)
+    assert runs == 3
+    await background.stop()
+    await asyncio.sleep(180)
+    assert runs == 3
 
 
 async def test_stopping_cancels_and_waits(background: Background) -> None:

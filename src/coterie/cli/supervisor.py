@@ -13,6 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from ..ports.background import cancel_and_wait, wait_at_most
+
 __all__ = ["Child", "Restarts", "Supervisor", "node_arguments"]
 
 _MAX_LINE = 64 * 1024
@@ -132,9 +134,7 @@ class Supervisor:
         try:
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(tasks)
             self._kill()
         return [child for child in self._children if child.state == "given up"]
 
@@ -166,8 +166,7 @@ class Supervisor:
                 child.state = "given up"
                 self._show(child, "given up", reason=child.problem)
                 return
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), wait_s)
+            await wait_at_most(self._stopping, wait_s)
         child.state = "stopped"
 
     async def _run_once(self, child: Child) -> int:

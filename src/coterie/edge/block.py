@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -75,7 +74,7 @@ class EdgeBlock(Block):
             )
         self._route_calls()
         self._refuse_messages()
-        self._background.run("maintaining the edge's files", self._keep_maintaining)
+        self._background.every("maintaining the edge's files", 5, self.disk.maintain)
         await self.edge.start()
 
     def _refuse_the_rest(self) -> None:
@@ -113,11 +112,6 @@ class EdgeBlock(Block):
         for actor in self._actors():
             for method in actor.methods.values():
                 self.runtime.block(ServiceBlock).receive_with(method, Receiver(refuse, refuse))
-
-    async def _keep_maintaining(self) -> None:
-        while True:
-            await asyncio.sleep(5)
-            await self.disk.maintain()
 
     async def run(self) -> None:
         for job in self.runtime.app.declared(Job).values():

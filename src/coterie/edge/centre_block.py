@@ -66,15 +66,13 @@ class CentreBlock(Block):
     async def run(self) -> None:
         self.centre.serving = True
         self._background.run("recording edges", self.centre.keep_saving)
-        self._background.run("forgetting edges", self._keep_sweeping)
+        self._background.every("forgetting edges", 86400, self._sweep)
 
-    async def _keep_sweeping(self) -> None:
-        while True:
-            await asyncio.sleep(86400)
-            connected = {each.who.identity for each in self._sessions if each.who}
-            for identity in self.centre.throttles.keys() - connected:
-                del self.centre.throttles[identity]
-            await self.centre.registry.sweep()
+    async def _sweep(self) -> None:
+        connected = {each.who.identity for each in self._sessions if each.who}
+        for identity in self.centre.throttles.keys() - connected:
+            del self.centre.throttles[identity]
+        await self.centre.registry.sweep()
 
     async def retire(self) -> None:
         """Send the edges to other nodes, except those that wait for calls."""

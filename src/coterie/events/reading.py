@@ -113,7 +113,7 @@ class Tail(Generic[E]):
         positions = start if isinstance(start, list) else await self.positions(start)
         ends = positions if start == "latest" else await self.positions("latest")
         if self.topic.at and not self.caches:
-            self._background.run(f"looking for new partitions of {self.topic.name}", self._grow)
+            self._background.every(f"looking for new partitions of {self.topic.name}", _RETRY_S, self._grow)
         for end in ends[len(self.caches) :]:
             self._add_partition(end.offset)
         reader = Reader(self, positions, ends, key, owner)
@@ -134,14 +134,12 @@ class Tail(Generic[E]):
 
     async def _grow(self) -> None:
         """Follow the partitions that the owner of an external topic adds."""
-        while True:
-            await asyncio.sleep(_RETRY_S)
-            while len(self.caches) < self.topic.partitions:
-                self._add_partition(0)
-            for reader in self._readers:
-                if added := len(self.caches) - len(reader.positions):
-                    reader.positions += [Position(0)] * added
-                    reader.changed.set()
+        while len(self.caches) < self.topic.partitions:
+            self._add_partition(0)
+        for reader in self._readers:
+            if added := len(self.caches) - len(reader.positions):
+                reader.positions += [Position(0)] * added
+                reader.changed.set()
 
     async def events(self, start: Start) -> AsyncGenerator[Event[E], None]:
         """Yield the events from `start` on, and log the gaps."""

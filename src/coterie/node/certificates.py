@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -46,7 +45,7 @@ class CertificateBlock(TlsBlock):
                 "; ".join(reasons),
                 hint=f"check the clock, or put a new certificate into {self.credentials.directory}",
             )
-        self._background.run("coterie-tls-files", self._watch_files)
+        self._background.every("coterie-tls-files", _POLL_S, self._check_files)
 
     async def close(self) -> None:
         await self._background.stop()
@@ -58,15 +57,13 @@ class CertificateBlock(TlsBlock):
 
         await follow_denied(self.runtime.ports.store, self.runtime.app.name, apply)
 
-    async def _watch_files(self) -> None:
-        while True:
-            await asyncio.sleep(_POLL_S)
-            with self._reported("reloading"):
-                self.credentials.reload()
-            if self._replicates:
-                with self._reported("replication"):
-                    if why := self.credentials.out_of_date(self.credentials.contexts().certificate):
-                        raise PermissionDenied(f"{why}; this node works alone until it has a new one")
+    async def _check_files(self) -> None:
+        with self._reported("reloading"):
+            self.credentials.reload()
+        if self._replicates:
+            with self._reported("replication"):
+                if why := self.credentials.out_of_date(self.credentials.contexts().certificate):
+                    raise PermissionDenied(f"{why}; this node works alone until it has a new one")
 
     @contextmanager
     def _reported(self, activity: str) -> Iterator[None]:

@@ -37,6 +37,16 @@ class Background:
         task.add_done_callback(self._tasks.remove)
         return task
 
+    def every(self, name: str, seconds: float, work: Work) -> None:
+        """Wait for `seconds` and call `work`, again and again, until `stop`."""
+
+        async def repeat() -> None:
+            while True:
+                await asyncio.sleep(seconds)
+                await work()
+
+        self.run(name, repeat)
+
     async def start(self, name: str, work: Callable[[Callable[[], None]], Awaitable[object]]) -> None:
         """Run `work(ready)` as `run` does, and return once it has called `ready`.
 

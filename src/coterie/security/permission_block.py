@@ -78,9 +78,9 @@ class PermissionBlock(Block):
 
     async def open(self) -> None:
         self._background.run("writing the audit log", self._keep_syncing)
-        self._background.run("counting denials", self._keep_counting)
+        self._background.every("counting denials", 60, self._count_denials)
         if self.runtime.node:
-            self._background.run("trimming the audit log", self._keep_trimming)
+            self._background.every("trimming the audit log", _TRIM_S, self._trim)
 
     async def prepare(self) -> None:
         """Record a fingerprint of the rules and grants, so that the log shows when they change."""
@@ -127,16 +127,12 @@ class PermissionBlock(Block):
             await self.sync()
             await wait_at_most(self._wake, 1.0)
 
-    async def _keep_counting(self) -> None:
-        while True:
-            await asyncio.sleep(60)
-            if len(self._pending) < _MAX_DENIALS:
-                self._record_repeats()
+    async def _count_denials(self) -> None:
+        if len(self._pending) < _MAX_DENIALS:
+            self._record_repeats()
 
-    async def _keep_trimming(self) -> None:
-        while True:
-            await asyncio.sleep(_TRIM_S)
-            await self.audit.trim(self.runtime.config.audit_s)
+    async def _trim(self) -> None:
+        await self.audit.trim(self.runtime.config.audit_s)
 
     def _record_repeats(self) -> None:
         repeats, self._repeats = self._repeats, {}

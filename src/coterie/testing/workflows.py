@@ -15,6 +15,7 @@ from ..kernel import read_all
 from ..kernel.membership import MembershipBlock
 from ..node import App
 from ..ports import Store
+from ..ports.background import cancel_and_wait
 from ..ports.store import Commit
 from ..ports.system import SystemClock
 from ..state.strong.counters import StrongCounter
@@ -178,8 +179,7 @@ class _Trial(Cluster):
             dying = asyncio.create_task(self._mortal.dead.wait())
             await asyncio.wait({running, dying, jumping}, return_when=asyncio.FIRST_COMPLETED)
             if dying.done():
-                running.cancel()
-                await asyncio.gather(running, return_exceptions=True)
+                await cancel_and_wait([running])
                 await self._replace_node()
                 running = asyncio.create_task(self._run())
             try:
@@ -190,9 +190,7 @@ class _Trial(Cluster):
                 self.error = error
                 ended = f"{type(error).__name__}: {error}"
             finally:
-                for task in (running, dying, jumping):
-                    task.cancel()
-                await asyncio.gather(running, dying, jumping, return_exceptions=True)
+                await cancel_and_wait((running, dying, jumping))
             if check is not None:
                 await check()
             return _Outcome(ended, await self._maps())

@@ -11,6 +11,7 @@ import msgspec
 
 from ...gateway.admin.demo import DemoCheck, DemoProgress, DemoReply, Scene, progress_file
 from ...gateway.admin.text import span
+from ...ports.background import cancel_and_wait
 from .cluster import FAR, NODES, PATIENCE_S, DemoCluster, Visitor
 
 __all__ = ["Cap"]
@@ -52,9 +53,7 @@ class Cap:
                     return
                 await self._pause(True)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(tasks)
 
     async def _keep_saving(self) -> None:
         file = progress_file(self._cluster.data)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from contextlib import suppress
 
 import msgspec
 
 from ...errors import CoterieError
-from ...ports.background import Background
+from ...ports.background import Background, wait_at_most
 from .. import Block, Kind, Observer, PolicyEvent, PolicyEventKind, Runtime
 from ..members import Event, EventKind, MemberState
 from ..membership import Member, MembershipBlock
@@ -146,9 +145,7 @@ class HealthBlock(Block):
         return ""
 
     async def _ping(self, peer: Member, delay_s: float) -> str:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(delay_s):
-                await self._awaited.wait()
+        await wait_at_most(self._awaited, delay_s)
         if peer.id not in self._membership.membership.view.members:
             return ""
         try:

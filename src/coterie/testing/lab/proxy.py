@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import cast
 
+from ...ports.background import cancel_and_wait
 from . import linux
 from .network import CLEAR, Conditions
 
@@ -291,9 +292,7 @@ class Proxy:
     async def close(self) -> None:
         """Stop listening and reset what is open."""
         self.reset()
-        for task in tuple(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(tuple(self._tasks))
         if self._listener is not None:
             self._listener.close()
 

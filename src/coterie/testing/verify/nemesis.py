@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ...errors import CoterieError, Outcome, Unavailable
+from ...ports.background import wait_at_most
 from .plan import Fault
 from .systems.system import System
 
@@ -56,7 +57,7 @@ class Nemesis:
     async def run(self) -> None:
         """Inject all faults, none before its time. One that fails is noted, and the next is tried."""
         for fault in self._plan:
-            await self._sleep(max(0.0, fault.at_s - self._now()))
+            await wait_at_most(self._finishing, max(0.0, fault.at_s - self._now()))
             if self._finishing.is_set():
                 return
             injected = await self._aim(fault)
@@ -71,10 +72,6 @@ class Nemesis:
     def finish(self) -> None:
         """Have `run` undo the current fault and return: half a fault would be hard to heal."""
         self._finishing.set()
-
-    async def _sleep(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._finishing.wait(), seconds)
 
     async def heal(self) -> str:
         """Undo all faults, and return what went wrong with that, or an empty string."""
@@ -107,7 +104,7 @@ class Nemesis:
         if fault.kind == "kill":
             await system.kill(member)
             injected.happened = True
-            await self._sleep(fault.duration_s)
+            await wait_at_most(self._finishing, fault.duration_s)
             await system.start(member)
         elif fault.kind == "restart":
             await system.stop(member)
@@ -116,12 +113,12 @@ class Nemesis:
         elif fault.kind == "pause":
             await system.pause(member)
             injected.happened = True
-            await self._sleep(fault.duration_s)
+            await wait_at_most(self._finishing, fault.duration_s)
             await system.resume(member)
         elif fault.kind == "partition":
             await system.cut(member, fault.cut)
             injected.happened = True
-            await self._sleep(fault.duration_s)
+            await wait_at_most(self._finishing, fault.duration_s)
             await system.heal()
         else:
             await self._fail_over(fault, injected)
@@ -133,7 +130,7 @@ class Nemesis:
         """
         system, primary = self._system, injected.member
         await system.cut(primary, "alone")
-        await self._sleep(fault.duration_s)
+        await wait_at_most(self._finishing, fault.duration_s)
         await system.kill(primary)
         replicas = [one for one in range(system.size) if one != primary and system.running(one)]
         if not replicas:

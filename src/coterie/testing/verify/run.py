@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from ...errors import CoterieError, InvalidArgument
+from ...ports.background import cancel_and_wait
 from ...ports.system import SystemClock, SystemEntropy
 from ..history import Recorder
 from .client_engine import ClientEngine
@@ -208,13 +209,10 @@ class Run:
                 await asyncio.sleep(0.05)
 
         tasks = {asyncio.create_task(recover(client)): client for client in run.clients}
-        late: set[asyncio.Task[None]] = set(tasks)
         try:
             done, late = await asyncio.wait(tasks, timeout=config.recovery_s)
         finally:
-            for task in late:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(tasks)
         for task in done:
             task.result()
         run.stuck = [tasks[task].process for task in late]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from contextlib import suppress
 from typing import Any
 
 from ....errors import CoterieError
 from ....node import App
 from ....node.trials import Promise
+from ....ports.background import wait_at_most
 from ..nodes import connected
 from ..universes.universe import Violation
 from .clients import Failed, raise_failure
@@ -47,10 +47,7 @@ class PromiseChecker:
         stage = self._stage
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(OBSERVER, quiet=True)) as app:
             while not self._final.is_set() and self.failed is None:
-                # The check is outside of the handler: otherwise the timeout would seem to cause its errors.
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_EVERY_S):
-                        await self._final.wait()
+                await wait_at_most(self._final, _EVERY_S)
                 if not self._final.is_set():
                     await self._look(app)
             if self.failed is None:
