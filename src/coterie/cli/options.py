@@ -24,7 +24,7 @@ from ..ports import Store, mask_url
 from ..ports.ranges import unit_of
 from ..ports.system import SystemClock, SystemEntropy
 from ..security.audit import START, AuditChain
-from .output import echo
+from .output import note
 from .program import program_error
 
 __all__ = [
@@ -222,8 +222,7 @@ def note_exposed(settings: list[Setting]) -> None:
     for setting in settings:
         option, text = setting.option, str(setting.value)
         if setting.source.startswith("command line") and (option.secret or mask_url(text) != text):
-            note = f"other users of this machine can read {option.flag}; prefer {option.environment}_FILE"
-            echo(click.style("note:  ", fg="yellow") + note, err=True)
+            note(f"other users of this machine can read {option.flag}; prefer {option.environment}_FILE")
 
 
 def place_of(app: App, config: NodeConfig) -> str:
@@ -234,8 +233,7 @@ def place_of(app: App, config: NodeConfig) -> str:
 async def note_if_empty(store: Store, app: App, config: NodeConfig) -> None:
     """Say where a command has looked if nothing at all is stored there: it may be the wrong place."""
     if not (await store.scan("", limit=1)).entries:
-        note = f"nothing is stored on {place_of(app, config)}; is it the right engine, or the right folder?"
-        echo(click.style("note:  ", fg="yellow") + note, err=True)
+        note(f"nothing is stored on {place_of(app, config)}; is it the right engine, or the right folder?")
 
 
 def no_node(app: App, config: NodeConfig, target: str) -> Unavailable:

@@ -42,6 +42,7 @@ __all__ = [
     "print_json",
     "print_line",
     "print_rows",
+    "print_styled",
     "print_table",
     "prints_unicode",
     "span",
@@ -81,6 +82,11 @@ def console() -> Console:
 def echo(text: str, *, err: bool = False) -> None:
     """Print a line, at once: with its styles on a terminal, unless NO_COLOR (no-color.org) is set."""
     click.echo(text, err=err, color=False if os.environ.get("NO_COLOR") else None)
+
+
+def print_styled(text: str, style: str = "") -> None:
+    """Print a line as it is, neither wrapped nor read as markup, in a style of rich."""
+    console().print(text, style=style or None, markup=False, soft_wrap=True)
 
 
 def note(text: str) -> None:

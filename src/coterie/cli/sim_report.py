@@ -8,7 +8,7 @@ import shlex
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, TypeAlias
 
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
@@ -17,7 +17,7 @@ from ..testing.simulation import Result
 from ..testing.simulation.diagram import render
 from ..testing.simulation.errors import without_simulator
 from ..testing.simulation.program import Campaign, Finding, Progress, Trial
-from .output import console, print_json
+from .output import console, print_json, print_styled
 
 __all__ = ["JsonReport", "Report", "TextReport"]
 
@@ -25,22 +25,6 @@ _FOLDER = Path(".coterie") / "sim"
 """Where recipes and diagrams are kept."""
 _EVERY_S = 15.0
 """How often a line is printed where there is no progress bar."""
-
-
-class Report(Protocol):
-    """Whoever is told how a campaign goes."""
-
-    def exploring(self, progress: Progress) -> contextlib.AbstractContextManager[None]: ...
-
-    def step(self, progress: Progress) -> None: ...
-
-    def summary(self, campaign: Campaign, *, interrupted: bool) -> None: ...
-
-    def shrinking(self, budget: int) -> contextlib.AbstractContextManager[None]: ...
-
-    def shrunk(self, runs: int, best: Result) -> None: ...
-
-    def finding(self, finding: Finding) -> None: ...
 
 
 class TextReport:
@@ -75,7 +59,7 @@ class TextReport:
         if not console().is_terminal and now_s > self._told_s + _EVERY_S:
             self._told_s = now_s
             task = self._bar.tasks[0]
-            _print(f"{task.description}: {completed:,} of {task.total:,}, {facts}")
+            print_styled(f"{task.description}: {completed:,} of {task.total:,}, {facts}")
 
     def exploring(self, progress: Progress) -> contextlib.AbstractContextManager[None]:
         return self._progress("universes", progress.total)
@@ -94,32 +78,34 @@ class TextReport:
     def summary(self, campaign: Campaign, *, interrupted: bool) -> None:
         progress = campaign.progress
         for line in _summary(progress, self._trial, interrupted=interrupted):
-            _print(line)
+            print_styled(line)
         if campaign.failing is None and progress.done:
-            _print(_verdict(progress), "green" if not progress.undecided else "yellow")
+            print_styled(_verdict(progress), "green" if not progress.undecided else "yellow")
         if campaign.failing is not None:
             seed, promise = campaign.failing.seed, campaign.failing.promise
-            _print(f"Universe {seed} has failed ({promise}). Looking for the faults that matter ...")
+            print_styled(f"Universe {seed} has failed ({promise}). Looking for the faults that matter ...")
 
     def finding(self, finding: Finding) -> None:
         result = finding.result
-        _print("")
+        print_styled("")
         if result.verdict == "ok":
-            _print(f"Universe {result.seed} keeps its promises.", "green")
+            print_styled(f"Universe {result.seed} keeps its promises.", "green")
         else:
-            _print(f"Universe {result.seed} breaks a promise ({result.promise}).", "bold red")
-            _print(f"{result.message[:1].upper()}{result.message[1:]}.")
+            print_styled(f"Universe {result.seed} breaks a promise ({result.promise}).", "bold red")
+            print_styled(f"{result.message[:1].upper()}{result.message[1:]}.")
         for title, lines in _parts(finding):
-            _print(title, "bold")
+            print_styled(title, "bold")
             for line in lines:
-                _print(f"  {line}")
+                print_styled(f"  {line}")
         saved = save(self._target, self._trial, finding)
-        _print("Diagram", "bold")
-        _print(f"  {saved['diagram']}", "cyan")
-        _print("Replay", "bold")
-        _print(f"  {saved['replay']}", "cyan")
+        print_styled("Diagram", "bold")
+        print_styled(f"  {saved['diagram']}", "cyan")
+        print_styled("Replay", "bold")
+        print_styled(f"  {saved['replay']}", "cyan")
         if not finding.repeatable:
-            _print("A second run went another way: the program does something that is not repeatable.", "red")
+            print_styled(
+                "A second run went another way: the program does something that is not repeatable.", "red"
+            )
 
 
 class JsonReport:
@@ -192,8 +178,8 @@ class JsonReport:
         print_json({**self._facts, "universe": facts})
 
 
-def _print(text: str, style: str = "") -> None:
-    console().print(text, style=style or None, markup=False, soft_wrap=True)
+Report: TypeAlias = TextReport | JsonReport
+"""Whoever is told how a campaign goes."""
 
 
 def _counts(what: str, counts: dict[str, int]) -> str:

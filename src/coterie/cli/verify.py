@@ -20,6 +20,8 @@ from ..errors import InvalidArgument
 from ..gateway.admin.registry import Cli
 from ..testing.verify import Report, Run, VerifyConfig, verify
 from ..testing.verify.page import render
+from ..testing.verify.plan import DEFAULT_CLASSES
+from ..testing.verify.workloads import DEFAULT_WORKLOADS
 from . import generator
 from .generator import File, Length, Terminal, comma_separated
 from .lab import engine_settings
@@ -29,7 +31,6 @@ from .verify_report import JsonReport, TextReport, VerifyReport
 __all__ = ["command"]
 
 _FOLDER = Path(".coterie") / "verify"
-_WORKLOADS = ("register", "set", "log", "lock", "bank", "append")
 
 
 @generator.command("verify", (as_json,))
@@ -38,13 +39,8 @@ def command(
     engine: str,
     *,
     members: Annotated[Literal[1, 3], Cli("--nodes")] = 3,
-    workloads: Annotated[tuple[str, ...], Cli("--workload", parse=comma_separated)] = _WORKLOADS,
-    faults: Annotated[tuple[str, ...], Cli(parse=comma_separated)] = (
-        "kill",
-        "pause",
-        "partition",
-        "restart",
-    ),
+    workloads: Annotated[tuple[str, ...], Cli("--workload", parse=comma_separated)] = DEFAULT_WORKLOADS,
+    faults: Annotated[tuple[str, ...], Cli(parse=comma_separated)] = DEFAULT_CLASSES,
     time_s: Length = 60,
     clients: int = 8,
     rate: float = 10.0,

@@ -7,7 +7,7 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, TypeAlias
 
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -15,7 +15,7 @@ from ..ports import mask_url
 from ..testing.verify import Judgement, Report, Run, VerifyConfig
 from ..testing.verify.report import Part
 from ..testing.verify.tally import sparkline
-from .output import console, echo, print_json, print_table
+from .output import console, echo, print_json, print_styled, print_table
 
 __all__ = ["JsonReport", "TextReport", "VerifyReport"]
 
@@ -29,20 +29,6 @@ _WORDS = {
     "NOT_OBSERVED": "not promised: not violated",
     "UNDECIDED": "undecided",
 }
-
-
-class VerifyReport(Protocol):
-    """Whoever is told how a run goes."""
-
-    command: str
-
-    def running(self) -> contextlib.AbstractContextManager[None]: ...
-
-    def step(self, run: Run | None) -> None: ...
-
-    def tell(self, report: Report, *, strict: bool) -> None: ...
-
-    def wrote(self, page: Path) -> None: ...
 
 
 class TextReport:
@@ -90,25 +76,25 @@ class TextReport:
         )
 
     def tell(self, report: Report, *, strict: bool) -> None:
-        _print(_what(report), "bold")
+        print_styled(_what(report), "bold")
         for line in _facts(report):
-            _print(line)
+            print_styled(line)
         if report.trouble:
-            _print(f"It could not be made well again: {report.trouble}", "red")
+            print_styled(f"It could not be made well again: {report.trouble}", "red")
         _timelines(report)
         _promises(report)
         for part, judgement in report.findings:
             _witness(part, judgement)
-        _print("Histories", "bold")
+        print_styled("Histories", "bold")
         for part in report.parts:
             if part.path is not None:
-                _print(f"  {part.check_command}", "cyan")
-        _print("The same plan again", "bold")
-        _print(f"  {self.command}", "cyan")
-        _print(*_verdict(report, strict))
+                print_styled(f"  {part.check_command}", "cyan")
+        print_styled("The same plan again", "bold")
+        print_styled(f"  {self.command}", "cyan")
+        print_styled(*_verdict(report, strict))
 
     def wrote(self, page: Path) -> None:
-        _print(f"  {page}", "cyan")
+        print_styled(f"  {page}", "cyan")
 
 
 class JsonReport:
@@ -128,8 +114,8 @@ class JsonReport:
     def wrote(self, page: Path) -> None: ...
 
 
-def _print(text: str, style: str = "") -> None:
-    console().print(text, style=style or None, markup=False, soft_wrap=True)
+VerifyReport: TypeAlias = TextReport | JsonReport
+"""Whoever is told how a run goes."""
 
 
 def _what(report: Report) -> str:
@@ -205,13 +191,13 @@ def _promises(report: Report) -> None:
 
 def _witness(part: Part, judgement: Judgement) -> None:
     verdict = judgement.verdict
-    _print(f"{part.workload.name}, {judgement.promise.name}: {verdict.anomaly or 'undecided'}", "bold")
-    _print(f"  {verdict.sentence[:1].upper()}{verdict.sentence[1:]}.")
+    print_styled(f"{part.workload.name}, {judgement.promise.name}: {verdict.anomaly or 'undecided'}", "bold")
+    print_styled(f"  {verdict.sentence[:1].upper()}{verdict.sentence[1:]}.")
     lines = str(verdict).splitlines()[1:]
     for line in lines[:8]:
-        _print(f"  {line[:160]}", "dim")
+        print_styled(f"  {line[:160]}", "dim")
     if len(lines) > 8:
-        _print(f"    and {len(lines) - 8} more", "dim")
+        print_styled(f"    and {len(lines) - 8} more", "dim")
 
 
 def _verdict(report: Report, strict: bool) -> tuple[str, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import TypeVar
 
 from ...ports import Engine, Log, OpenEngine, Scope, Store
@@ -19,23 +19,17 @@ T = TypeVar("T")
 @asynccontextmanager
 async def store_fixture(open_engine: OpenEngine, url: str) -> AsyncIterator[StoreFixture]:
     """Give the store of the engine at `url`, which must have no entries yet, to a `StoreSuite`."""
-    stores = _Stores(open_engine, url)
-    try:
+    async with aclosing(_Stores(open_engine, url)) as stores:
         await stores.connect()
         yield stores
-    finally:
-        await stores.close()
 
 
 @asynccontextmanager
 async def log_fixture(open_engine: OpenEngine, url: str) -> AsyncIterator[LogFixture]:
     """Give the log of the engine at `url`, which must have no topics yet, to a `LogSuite`."""
-    logs = _Logs(open_engine, url)
-    try:
+    async with aclosing(_Logs(open_engine, url)) as logs:
         await logs.connect()
         yield logs
-    finally:
-        await logs.close()
 
 
 class _Clients:
@@ -58,7 +52,7 @@ class _Clients:
         self._engines.append(engine)
         return engine
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         for engine in self._engines:
             await engine.close()
         self._engines.clear()
@@ -73,7 +67,7 @@ class _Stores(_Clients):
         return _offered((await self.open()).store)
 
     async def reopen(self) -> Store:
-        await self.close()
+        await self.aclose()
         return await self.connect()
 
 
@@ -86,7 +80,7 @@ class _Logs(_Clients):
         return _offered((await self.open()).log)
 
     async def reopen(self) -> Log:
-        await self.close()
+        await self.aclose()
         return await self.connect()
 
 

@@ -6,7 +6,8 @@ import asyncio
 import json
 import ssl
 import struct
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 from .network import Address
@@ -39,7 +40,9 @@ async def http_json(
     if body is not None:
         lines += ["Content-Type: application/json", f"Content-Length: {len(content)}"]
     request = "\r\n".join([*lines, "", ""]).encode() + content
-    reply = await _exchange(address, request, tls)
+    async with _connection(address, tls) as (reader, writer):
+        writer.write(request)
+        reply = await reader.read()
     head, _, rest = reply.partition(b"\r\n\r\n")
     status, *fields = head.decode("latin-1").split("\r\n")
     if "transfer-encoding: chunked" in [field.lower() for field in fields]:
@@ -52,18 +55,20 @@ async def http_json(
         raise NotYet(f"{path}: {error}") from error
 
 
-async def _exchange(address: Address, request: bytes, tls: ssl.SSLContext | None) -> bytes:
-    writer = None
+@asynccontextmanager
+async def _connection(
+    address: Address, tls: ssl.SSLContext | None = None
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Connect for two seconds at most. Raises `NotYet` if the member does not answer in that time."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(*address, ssl=tls)
-            writer.write(request)
-            return await reader.read()
-    except (OSError, TimeoutError) as error:
+            try:
+                yield reader, writer
+            finally:
+                writer.transport.abort()
+    except (OSError, TimeoutError, EOFError) as error:
         raise NotYet(f"{address}: {str(error) or 'no answer'}") from error
-    finally:
-        if writer is not None:
-            writer.transport.abort()
 
 
 def _dechunked(content: bytes) -> bytes:
@@ -86,27 +91,17 @@ async def redis_command(
     Raises:
         NotYet: no connection, no reply in two seconds, or an error.
     """
-    writer = None
-    try:
-        async with asyncio.timeout(_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(*address, ssl=tls)
-            reply = "+OK"
-            for command in [("AUTH", *login), words] if login else [words]:
-                parts = [word.encode() for word in command]
-                writer.write(
-                    b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(p), p) for p in parts)
-                )
-                reply = (await reader.readline()).decode().rstrip()
-                if reply.startswith("-") or not reply:
-                    raise NotYet(f"{address}: {reply or 'closed'}")
-                if reply.startswith("$"):
-                    reply = (await reader.readexactly(int(reply[1:]) + 2)).decode().rstrip()
-            return reply
-    except (OSError, TimeoutError, EOFError) as error:
-        raise NotYet(f"{address}: {str(error) or 'no answer'}") from error
-    finally:
-        if writer is not None:
-            writer.transport.abort()
+    async with _connection(address, tls) as (reader, writer):
+        reply = "+OK"
+        for command in [("AUTH", *login), words] if login else [words]:
+            parts = [word.encode() for word in command]
+            writer.write(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(p), p) for p in parts))
+            reply = (await reader.readline()).decode().rstrip()
+            if reply.startswith("-") or not reply:
+                raise NotYet(f"{address}: {reply or 'closed'}")
+            if reply.startswith("$"):
+                reply = (await reader.readexactly(int(reply[1:]) + 2)).decode().rstrip()
+        return reply
 
 
 async def kafka_brokers(address: Address) -> set[int]:
@@ -115,19 +110,11 @@ async def kafka_brokers(address: Address) -> set[int]:
     Raises:
         NotYet: no connection, or no reply in two seconds.
     """
-    writer = None
-    try:
-        async with asyncio.timeout(_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(*address)
-            # Metadata, version 5, number 0, no client's name, no topics.
-            request = struct.pack(">hhihi?", 3, 5, 0, -1, 0, False)
-            writer.write(struct.pack(">i", len(request)) + request)
-            reply = await reader.readexactly(*struct.unpack(">i", await reader.readexactly(4)))
-    except (OSError, TimeoutError, EOFError) as error:
-        raise NotYet(f"{address}: {str(error) or 'no answer'}") from error
-    finally:
-        if writer is not None:
-            writer.transport.abort()
+    async with _connection(address) as (reader, writer):
+        # Metadata, version 5, number 0, no client's name, no topics.
+        request = struct.pack(">hhihi?", 3, 5, 0, -1, 0, False)
+        writer.write(struct.pack(">i", len(request)) + request)
+        reply = await reader.readexactly(*struct.unpack(">i", await reader.readexactly(4)))
     (count,), place = struct.unpack_from(">i", reply, 8), 12
     brokers = set()
     for _ in range(count):  # Each has a number, a host, a port, and a rack or none.

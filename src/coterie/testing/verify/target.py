@@ -11,7 +11,7 @@ import msgspec
 from ...errors import Conflict, CoterieError, Outcome, Unavailable
 from ...ports import Log, Store
 from ...ports.log import Record
-from ...ports.store import ABSENT, Check, Commit, Entry, Fence, Put
+from ...ports.store import ABSENT, Check, Commit, Fence, Put, version_of
 from .parcels import Parcels
 from .trips import Trips
 
@@ -104,7 +104,7 @@ class Target:
         entry = await _without_effect(self.store.get(name))
         if (None if entry is None else int(entry.value)) != old:
             raise Conflict(f"{name} is not {old}")
-        check = Check(name, _version(entry))
+        check = Check(name, version_of(entry))
         await self.store.commit(Commit(puts=(Put(name, _number(new)),), checks=(check,)))
 
     # set
@@ -205,7 +205,7 @@ class Target:
             if key not in lists:
                 entry = await _without_effect(self.store.get(name))
                 lists[key] = [] if entry is None else msgspec.json.decode(entry.value, type=list[int])
-                checks[key] = Check(name, _version(entry))
+                checks[key] = Check(name, version_of(entry))
             if f == "append":
                 lists[key] = [*lists[key], element]
                 done.append((f, key, element))
@@ -215,10 +215,6 @@ class Target:
         puts = (Put(self._key("append", key), msgspec.json.encode(lists[key])) for key in sorted(written))
         await self.store.commit(Commit(puts=tuple(puts), checks=tuple(checks.values())))
         return done
-
-
-def _version(entry: Entry | None) -> int:
-    return ABSENT if entry is None else entry.version
 
 
 def _number(value: int) -> bytes:

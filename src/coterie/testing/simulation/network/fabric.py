@@ -22,9 +22,9 @@ __all__ = ["Fabric"]
 class Fabric:
     """The network of one universe."""
 
-    def __init__(self, loop: VirtualLoop, tape: Tape, conditions: Conditions | None = None) -> None:
+    def __init__(self, loop: VirtualLoop, tape: Tape) -> None:
         self.loop = loop
-        self.conditions: Conditions = conditions or Conditions()
+        self.conditions: Conditions = Conditions()
         """Those of links that have none of their own."""
         self.dns: dict[str, tuple[str, ...]] = {}
         """More names, each with the hosts or addresses that it stands for."""

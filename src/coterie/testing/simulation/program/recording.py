@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from contextvars import ContextVar
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 import msgspec
 
@@ -147,15 +146,11 @@ class RecordedStore:
         return _Untagged(inner) if prefix.startswith(self._notebook.prefix) else inner
 
 
-class _Untagged:
+class _Untagged(Watch):
     """A watch of a map, without the numbers of the writes."""
 
     def __init__(self, inner: Watch) -> None:
         self._inner = inner
-        self.aclose = inner.aclose
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Batch:
         batch = await self._inner.__anext__()
@@ -165,13 +160,8 @@ class _Untagged:
         )
         return Batch(batch.revision, changes, batch.snapshot)
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        await self.aclose()
+    async def aclose(self) -> None:
+        await self._inner.aclose()
 
 
 class RecordedWire:

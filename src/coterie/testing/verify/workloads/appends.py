@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
+from itertools import count
 
 from ...history import Interval
 from ..target import MicroOperation, Target
@@ -20,8 +21,7 @@ _READS_AT_ONCE = 64
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
-    number = 0
-    while True:
+    for number in count():
         age = number // _ACTIONS_A_LIST
         steps: list[MicroOperation] = []
         for place in range(rng.randint(1, 4)):
@@ -30,7 +30,6 @@ def _actions(rng: random.Random, client: int) -> Iterator[Action]:
                 steps.append(("append", key, distinct(client, number * 4 + place)))
             else:
                 steps.append(("r", key, None))
-        number += 1
         yield Action("txn", value=steps)
 
 

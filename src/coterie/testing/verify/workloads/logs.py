@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from itertools import count
 
 from ..target import PARTITIONS, Target
 from ..workload import Action, Client, Promise, Workload, distinct
@@ -14,9 +15,7 @@ _MARK_CLIENT = 999
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
-    number = 0
-    while True:
-        number += 1
+    for number in count(1):
         key = rng.choice(PARTITIONS)
         if rng.random() < 0.65:
             yield Action("append", key, distinct(client, number))

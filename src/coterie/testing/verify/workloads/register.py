@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from itertools import count
 
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
@@ -14,9 +15,7 @@ _KEYS = ("a", "b", "c")
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
-    number = 0
-    while True:
-        number += 1
+    for number in count(1):
         key = rng.choice(_KEYS)
         f = rng.choices(("read", "write", "cas"), (5, 2, 3))[0]
         yield Action(f, key, None if f == "read" else distinct(client, number))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
+from itertools import count
 
 from ..target import Target
 from ..workload import Action, Client, Promise, Workload, distinct
@@ -15,12 +16,10 @@ _ACTIONS_A_SET = 50
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
-    number = 0
-    while True:
+    for number in count():
         key = f"s{number // _ACTIONS_A_SET}"
-        number += 1
         if rng.random() < 0.8:
-            yield Action("add", key, distinct(client, number))
+            yield Action("add", key, distinct(client, number + 1))
         else:
             yield Action("read", key)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
+from itertools import count
 
 from ....errors import Outcome, Unavailable
 from ..target import Target
@@ -14,9 +15,7 @@ __all__ = ["WORKFLOWS"]
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
-    number = 0
-    while True:
-        number += 1
+    for number in count(1):
         trip = str(distinct(client, number))
         plan = {
             "full": rng.random() < 0.25,
