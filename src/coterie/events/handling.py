@@ -61,7 +61,6 @@ class Handler:
         self.meter: Meter = runtime.bindings[Meter, subscription]
         self._tracer = runtime.operations.tracer
         self._runtime = runtime
-        self._random = runtime.ports.entropy.random
         self._counter = counter
         self._sessions = runtime.sessions
         self._function: Callable[[Any], Awaitable[None]] = subscription.transaction or subscription.handler

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Protocol
 
 from ..errors import AlreadyExists, Conflict, NotFound, Unsupported
-from ..kernel import Block, NodeConfig, Retention
+from ..kernel import NodeConfig, Retention
 from ..kernel.commits import fitting
 from ..ports import Log, Store, mask_url
 from ..ports.log import Stored
@@ -91,21 +91,14 @@ class EngineData:
     """The data of the app called `app` in an engine, whose URL for messages is `name`."""
 
     def __init__(
-        self,
-        app: str,
-        config: NodeConfig,
-        store: Store,
-        log: Log | None,
-        *,
-        name: str = "the engine",
-        blocks: Iterable[type[Block]] = (),
+        self, app: str, config: NodeConfig, store: Store, log: Log | None, *, name: str = "the engine"
     ) -> None:
         self.app = app
         self.store = store
         self.log = log
         self.name = name
         self._config = config
-        self._blocks = (*blocks_of(None), *blocks)
+        self._blocks = tuple(blocks_of(None))
 
     async def entries(self, after: str = "") -> AsyncIterator[Item]:
         """Yield all entries whose keys come after `after`, in the order of their keys."""

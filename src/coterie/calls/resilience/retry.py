@@ -43,12 +43,12 @@ class RetryBudget:
 
     __slots__ = ("_burst", "_floor", "_ratio", "_saved", "_since", "fresh")
 
-    def __init__(self, config: RetryBudgetConfig | None = None, *, now: float = 0.0) -> None:
+    def __init__(self, config: RetryBudgetConfig | None = None) -> None:
         config = config or RetryBudgetConfig()
         self._ratio = config.ratio
         self._floor = config.floor_per_s
         self._burst = config.burst
-        self._since = now
+        self._since = 0.0
         self._saved = config.burst
         self.fresh: int = 0
         """First attempts since the last retry. Callers add 1 for each; `spend` turns them into retries."""

@@ -104,13 +104,6 @@ def _build(cls: type[Any], value: Any, *, strict: bool | None) -> Any:
     raise TypeError(f"{type_name(cls)} cannot be received")
 
 
-def schema_hook(cls: type[Any]) -> dict[str, Any]:
-    """Return the JSON schema of a pydantic model, with its definitions inline."""
-    if is_model(cls):
-        return cast("dict[str, Any]", cls.model_json_schema())
-    raise NotImplementedError(f"{type_name(cls)} has no JSON schema")
-
-
 def type_name(tp: object) -> str:
     """Return `tp` as a reader would write it."""
     if isinstance(tp, type) and not getattr(tp, "__args__", None):
