@@ -62,7 +62,7 @@ def done_step(journal: Journal, events: Sequence[Stored]) -> FinalStep:
     return FinalStep(journal, _key(journal, events), StepRecord("event", b"", offsets))
 
 
-class EventExecution(msgspec.Struct, gc=False):
+class EventExecution(msgspec.Struct):
     """The `Execution` of one call of a handler. It is built at the first step, which many never make."""
 
     journal: Journal

@@ -84,7 +84,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
 read_cursor: Callable[[bytes], Cursor] = record_decoder(Cursor, "the progress of a group")
 
 
-class Lane(msgspec.Struct, eq=False, gc=False):
+class Lane(msgspec.Struct, eq=False):
     """The open events of one key, in order. An event that needs no order has a lane of its own."""
 
     key: str | int

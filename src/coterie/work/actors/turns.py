@@ -27,7 +27,7 @@ _OTHER_KEYS = 8
 """What a turn's commit needs beside its effects: the state, the reply with its copy, and their checks."""
 
 
-class Turn(msgspec.Struct, eq=False, gc=False):
+class Turn(msgspec.Struct, eq=False):
     """One run of a method. It is the `Scope` of the message, whose execution is made at the first step."""
 
     actor: StoredActor
