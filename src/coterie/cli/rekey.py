@@ -14,7 +14,7 @@ __all__ = ["rekey_values"]
 
 @command("rekey")
 def rekey_values(program: Program, *, dry_run: bool = False) -> None:
-    """Re-encrypt the maps with their current keys, and show what still needs an old key.
+    """Re-encrypt maps and schedules with their current keys, and show what still needs an old key.
 
     Run it once every node has the new key in first place. The nodes may keep running. It exits with 1 while
     any value is not under its current key: do not remove the old key before it exits with 0.

@@ -1,14 +1,15 @@
-"""Re-encrypts maps with their current keys, and finds what else still needs an old key."""
+"""Re-encrypts maps and schedules with their current keys, and finds what else still needs an old key."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from ..errors import Conflict, CorruptData
+from ..errors import Conflict, CorruptData, NotFound
 from ..events import Topic
 from ..events.dead_letters import records_within
 from ..kernel import Attempts, Declarations, Runtime
@@ -19,6 +20,7 @@ from ..state.merged.block import ReplicationBlock
 from ..state.merged.maps import MergedMap
 from ..state.strong import StrongMap
 from ..state.strong.deadlines import deadline_of, with_deadline, without_deadline
+from ..work.schedules import Schedules
 from ..work.workflows import Workflow
 from ..work.workflows.keys import Keys
 from ..work.workflows.payloads import pieces_of
@@ -46,7 +48,7 @@ def keys_of(app: Declarations) -> list[EncryptionKeys]:
 
 
 async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
-    """Rewrite each entry of an encrypted map that is not under its current key. Nodes may keep running.
+    """Rewrite each entry of a map, and each schedule, that is not under its current key. Nodes may run.
 
     Each entry is replaced by compare-and-set, so this loses no write, and can be interrupted and repeated.
     Events and the journals of runs never change, so they are only counted.
@@ -56,6 +58,8 @@ async def rekey(runtime: Runtime, *, dry_run: bool = False) -> list[Finding]:
     retired = {id_ for keys in keys_of(app) for id_ in keys.retired()}
     for mapping in maps:
         await job.rewrite(mapping)
+    for schedules in app.declared(Schedules).values():
+        await job.rewrite_schedules(schedules)
     # Events move between the outbox and the Log, in both directions. So look at the Store before and after.
     before = await job.count_records(retired)
     for topic in topics:
@@ -113,6 +117,23 @@ class _Rekeying:
                 return "rewritten"
         return "remaining"
 
+    async def rewrite_schedules(self, schedules: Schedules[*tuple[Any, ...]]) -> None:
+        if (keys := schedules.workflow.encrypt) is None:
+            return
+        for path, id_ in (await schedules.key_ids()).items():
+            if id_ != keys.current():
+                with suppress(NotFound):  # It was removed meanwhile.
+                    self.found[f"schedules {schedules.name}", id_, await self._reseal(schedules, path)] += 1
+
+    async def _reseal(self, schedules: Schedules[*tuple[Any, ...]], path: str) -> str:
+        if self._dry_run:
+            return "remaining"
+        try:
+            await schedules.rekey(path)
+        except CorruptData:
+            return "unreadable"
+        return "rewritten"
+
     async def count_events(self, topic: Topic[Any]) -> None:
         if topic.encrypt is None:
             return
@@ -141,7 +162,7 @@ class _Rekeying:
         if retired:
             async for page in pages(self._store, f"{self._runtime.app.name}/"):
                 for entry in page:
-                    if (block := entry.key.split("/")[1]) not in {"map", "index-secret"}:
+                    if (block := entry.key.split("/")[1]) not in {"map", "index-secret", "schedules"}:
                         for id_ in retired:
                             found[f"{block} records", id_, "remaining"] += entry.value.count(ENCRYPTED + id_)
         return found

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any
 
 import pytest
-from virtual import FaultyCluster, entries, until, virtual
+from virtual import FaultyCluster, deploy, entries, until, virtual
 
 from coterie import (
     ANYONE,
@@ -25,27 +25,37 @@ from coterie import (
     step,
 )
 from coterie.errors import InvalidConfiguration, TooLarge
-from coterie.gateway.admin.jobs import jobs
+from coterie.gateway.admin.doctor import doctor
+from coterie.gateway.admin.jobs import jobs, pause_job
+from coterie.security.rekey import rekey
 
 EVERY_TICK = JobPolicy(missed="all", overlap="queue")
 KEY = "k" * 32
 
 
+class UndeliverableError(Exception):
+    pass
+
+
 class Post(FaultyCluster):
     """`sent` has the argument and the principal of each run."""
 
-    def __init__(self, nodes: int = 1, **options: Any) -> None:
+    def __init__(self, nodes: int = 1, limit: int = 100, **options: Any) -> None:
         app = App("post")
+        app.error(UndeliverableError)
         self.sent: list[tuple[str, Principal]] = []
 
         async def send(reader: str) -> None:
             self.sent.append((reader, principal()))
+            if reader.startswith("nobody"):
+                raise UndeliverableError(reader)
+            await asyncio.sleep(30 if reader == "slow" else 0)
 
         @app.workflow(**options)
         async def letter(reader: str) -> None:
             await step(send, reader)
 
-        self.letter, self.letters = letter, app.schedules(letter)
+        self.letter, self.letters = letter, app.schedules(letter, limit=limit)
         super().__init__(app, nodes)
 
     def readers(self) -> Counter[str]:
@@ -152,6 +162,60 @@ async def test_a_schedule_belongs_to_whoever_has_added_it_and_is_as_secret_as_it
 
 
 @virtual
+async def test_the_doctor_reports_a_failing_one_among_many() -> None:
+    async with Post(limit=200, per_tenant=True) as c:
+        with as_tenant("acme"):
+            await asyncio.gather(*(c.letters.add(str(n), "ada", every_s=1e6) for n in range(110)))
+            await c.letters.add("the last", "nobody", every_s=10)
+        await asyncio.sleep(15)
+        runtime, name = c.nodes[0].runtime, "letter:acme/the last"
+        [found] = [each for each in (await doctor(runtime)).findings if each.check == "job_failed"]
+        assert found.command == f"coterie jobs TARGET '{name}'"
+        assert "Undeliverable" in found.summary
+        await pause_job(runtime, name)
+        assert "job_failed" not in {each.check for each in (await doctor(runtime)).findings}
+
+
+@virtual
+async def test_their_number_is_limited() -> None:
+    async with Post(limit=70) as c:
+        await asyncio.gather(*(c.letters.add(str(n % 70), "ada", every_s=1e6) for n in range(140)))
+        with pytest.raises(TooLarge, match=r"70 schedules.*limit="):
+            await c.letters.add("more", "ada", every_s=1e6)
+        await c.letters.add("7", "ada", every_s=1e6)
+        await asyncio.gather(*(c.letters.remove("7") for _ in range(2)))
+        await c.letters.add("more", "ada", every_s=1e6)
+        with pytest.raises(TooLarge):
+            await c.letters.add("7", "ada", every_s=1e6)
+
+
+@pytest.mark.parametrize("old", [None, EncryptionKeys("o" * 32)], ids=["plain", "encrypted"])
+@virtual
+async def test_rekey_rewrites_the_arguments_and_disturbs_no_tick(old: EncryptionKeys | None) -> None:
+    both, new = (
+        Post(encrypt=EncryptionKeys(KEY, "o" * 32, accept_plaintext=True)),
+        Post(encrypt=EncryptionKeys(KEY)),
+    )
+
+    async def states(**options: bool) -> list[tuple[str, int]]:
+        found = await rekey(c.nodes[0].runtime, **options)
+        return [(each.state, each.values) for each in found if "schedules" in each.place]
+
+    async with Post(encrypt=old) as c:
+        await c.letters.add("one", "slow", every_s=1e6)
+        await deploy(c, both.app)
+        await (await both.letters.get("one")).trigger()
+        await until(both.readers)
+        assert await states(dry_run=True) == [("remaining", 1)]
+        assert (await states(), await states()) == ([("rewritten", 1)], [])
+        await asyncio.sleep(40)
+        await deploy(c, new.app)
+        job = await new.letters.get("one")
+        assert job.arguments == {"reader": "slow"}
+        assert [(run.status, run.attempt) for run in await job.history()] == [("done", 1)]
+
+
+@virtual
 async def test_nonsense_is_refused() -> None:
     async with Post() as c:
         add: Any = c.letters.add
@@ -165,3 +229,5 @@ async def test_nonsense_is_refused() -> None:
             await add("one", "x" * 5000, every_s=1)
         with pytest.raises(InvalidConfiguration, match="start a workflow"):
             App("other").schedules(asyncio.sleep)
+        with pytest.raises(InvalidConfiguration, match="limit"):
+            App("other").schedules(c.letter, limit=0)

@@ -255,8 +255,7 @@ def _jobs(facts: Facts) -> Iterator[Finding]:
             yield finding(
                 "parked_ticks", f"{summary}: {parked[0].error}", state.job.name, tick=parked[0].tick
             )
-        ended = [run for run in state.history if run.status in {"done", "failed", "crashed", "parked"}]
-        if ended and (last := ended[-1]).status in {"failed", "crashed"} and not state.paused:
+        if state.record and (last := state.record.failed):
             summary = f"The last run of the job {state.job.name} failed: {last.error or 'its node died'}"
             yield finding("job_failed", summary, state.job.name)
 

@@ -21,7 +21,7 @@ from ...kernel.questions import TIMEOUT_S
 from ...state.coordination import Coordination
 from ...state.coordination.inspection import scan_queues
 from ...state.strong.two_phase import Coordinator
-from ...work.schedules import Job
+from ...work.schedules import Job, Schedules
 from ...work.schedules.inspection import job_states
 from ...work.workflows import Runs, Status
 from ...work.workflows.history import Filter, find_runs
@@ -118,6 +118,8 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
     here = runtime.bindings[Coordination]
     facts.locks = await scan_queues(here.store, here.app)
     facts.jobs = await job_states(here, runtime.app.declared(Job).values())
+    for stored in runtime.app.declared(Schedules).values():
+        facts.jobs += await job_states(here, await stored.failing(MAX_COUNTED))
 
 
 async def _workflows(runtime: Runtime, facts: Facts) -> None:

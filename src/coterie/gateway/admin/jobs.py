@@ -100,9 +100,9 @@ async def _listed(runtime: Runtime) -> list[Job]:
     found = list(runtime.app.declared(Job).values())
     for stored in runtime.app.declared(Schedules).values():
         most = len(found) + _MAX_STORED
-        async with aclosing(stored.definitions()) as definitions:
-            while len(found) < most and (each := await anext(definitions, None)) is not None:
-                found.append(StoredJob(stored.workflow, *each))
+        async with aclosing(stored.records()) as records:
+            while len(found) < most and (each := await anext(records, None)) is not None:
+                found.append(StoredJob(stored.workflow, each[0], each[1].definition))
     return found
 
 

@@ -46,19 +46,26 @@ class ScheduleDeclarations(Declarations):
         """
         return self._scheduled(Cron(expression, tz), name, policy)
 
-    def schedules(self, workflow: Callable[[*Ts], Awaitable[object]]) -> Schedules[*Ts]:
+    def schedules(
+        self, workflow: Callable[[*Ts], Awaitable[object]], *, limit: int = 10_000
+    ) -> Schedules[*Ts]:
         """Declare that code may add schedules for a workflow at run time, each with its own arguments.
 
             reports = app.schedules(send_report)
             await reports.add("ada", "ada@example.org", cron="0 8 * * mon", tz="Europe/London")
 
         All versions of a workflow share their schedules. Declare them for the one that new runs should have.
+        There may be `limit` of them, for all tenants together: each takes some kilobytes on every node.
         """
         if not isinstance(workflow, Workflow):
             raise InvalidConfiguration(
                 f"schedules start a workflow, not {workflow!r}", hint="declare it with @app.workflow"
             )
-        return self.declare("set of schedules", Schedules[*Ts](workflow))
+        if type(limit) is not int or limit < 1:
+            raise InvalidConfiguration(
+                f"the limit of schedules must be a whole number above 0, not {limit!r:.60}"
+            )
+        return self.declare("set of schedules", Schedules[*Ts](workflow, limit))
 
     def _scheduled(
         self, schedule: Schedule, name: str | None, policy: JobPolicy | None

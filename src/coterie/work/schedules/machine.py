@@ -127,6 +127,12 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
         """The ticks that wait for a person, the oldest first."""
         return [run for run in self.runs if run.status is RunStatus.PARKED]
 
+    @property
+    def failed(self) -> Run | None:
+        """The last run that has ended, if it has failed and the schedule is not paused."""
+        ended = [run for run in self.runs if run.status in {"done", "failed", "crashed", "parked"}]
+        return ended[-1] if ended and ended[-1].status in {"failed", "crashed"} and not self.paused else None
+
 
 read_record: Callable[[bytes], ScheduleRecord] = record_decoder(ScheduleRecord, "a schedule")
 """Return the record in an entry of the Store; raise `CorruptData` if there is none."""

@@ -11,10 +11,12 @@ import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Generic, NamedTuple, TypeVarTuple, cast
+from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from ...errors import (
     AlreadyExists,
@@ -27,6 +29,7 @@ from ...errors import (
 )
 from ...kernel import Attempts, follow
 from ...kernel.clock import ClusterClock
+from ...kernel.commits import joined
 from ...kernel.executions import Step, begin_step, recorded, sealed, unsealed
 from ...kernel.names import quoted, unquoted
 from ...kernel.reading import pages
@@ -34,8 +37,9 @@ from ...kernel.rules import acting_as
 from ...kernel.table import Table
 from ...ports.background import Background
 from ...ports.codec import ENCODER, record_decoder
+from ...ports.codec.encryption import key_id
 from ...ports.context import Principal, current
-from ...ports.store import ABSENT, Batch, Change
+from ...ports.store import ABSENT, Batch, Change, Commit
 from ...state.coordination.coordination import Coordination, bound
 from ..workflows import Handle, Workflow
 from ..workflows.options import Options
@@ -55,6 +59,8 @@ _MAX_ARGUMENT_BYTES = 4096
 """Each tick writes them again, and each node keeps them in memory."""
 _AT_ONCE = 16
 """How many ticks of these schedules a node decides at the same time."""
+_COUNTS = 64
+"""Over how many entries the number of schedules is spread, so that changes seldom conflict."""
 _MAX_SLEEP_S = 600.0
 """How often a node looks at the clock for each of them. There may be tens of thousands."""
 
@@ -88,9 +94,13 @@ class StoredJob(Job):
     @property
     def arguments(self) -> dict[str, Any]:
         """Those of its runs, by name. Raises `InvalidArgument` if the workflow now takes others."""
-        encoded = unsealed(self._arguments, self._workflow.encrypt)
-        self._workflow.check(encoded)
-        return msgspec.structs.asdict(self._workflow.arguments.decode(encoded))
+        self._workflow.check(self._encoded)
+        return msgspec.structs.asdict(self._workflow.arguments.decode(self._encoded))
+
+    @cached_property
+    def _encoded(self) -> bytes:
+        """The arguments, decrypted only once: their key may be retired while the job runs."""
+        return unsealed(self._arguments, self._workflow.encrypt)
 
     @property
     def label(self) -> str:
@@ -119,9 +129,10 @@ class Schedules(Generic[*Ts]):
     With `per_tenant`, each tenant has its own ids.
     """
 
-    def __init__(self, workflow: Workflow[..., Any]) -> None:
+    def __init__(self, workflow: Workflow[..., Any], limit: int) -> None:
         self.name: str = workflow.base
         self.workflow: Workflow[..., Any] = workflow
+        self._limit = limit
 
     def __repr__(self) -> str:
         return f"Schedules({self.name!r})"
@@ -139,7 +150,7 @@ class Schedules(Generic[*Ts]):
 
         `id` has 1 to 100 bytes. The runs have the ids `ID@TIME`, and act for the caller. Adding the same
         schedule again does nothing. Raises `AlreadyExists` if the id has another one, `InvalidArgument`, and
-        `TooLarge` for arguments of more than 4 KiB.
+        `TooLarge` for arguments of more than 4 KiB, or if the workflow has its `limit` of schedules.
         """
         workflow, path, schedule = self.workflow, self._path(id), _schedule(cron, tz, every_s)
         start = workflow.to_start(args, {}, Options(id=id), None, id)
@@ -173,7 +184,7 @@ class Schedules(Generic[*Ts]):
         prefix = self.workflow.id_prefix()
 
         async def read() -> dict[str, bytes]:
-            return {path: definition async for path, definition in self.definitions(prefix)}
+            return {path: record.definition async for path, record in self.records(prefix)}
 
         found = await recorded(f"list {self.name}:{prefix}", read, dict[str, bytes])
         return [*filter(self._may_access, (StoredJob(self.workflow, *each) for each in found.items()))]
@@ -190,7 +201,9 @@ class Schedules(Generic[*Ts]):
                     await step.saw(b"")
                     return
                 with suppress(Conflict):
-                    await send_with(step, table.delete(row.key, expect=row.version))
+                    await send_with(
+                        step, joined(table.delete(row.key, expect=row.version), await self._count(path, -1))
+                    )
                     return
             raise Conflict(f"the schedule {id!r} changed during each attempt to remove it", hint="try again")
 
@@ -201,24 +214,71 @@ class Schedules(Generic[*Ts]):
         row = await self._table().get(_record_key(path))
         return b"" if row is None else row.value.definition
 
-    async def definitions(self, prefix: str = "") -> AsyncGenerator[tuple[str, bytes], None]:
-        """Yield path and definition of each schedule whose path begins with `prefix`, whoever owns it."""
+    async def records(self, prefix: str = "") -> AsyncGenerator[tuple[str, ScheduleRecord], None]:
+        """Yield path and record of each schedule whose path begins with `prefix`, whoever owns it."""
         table = self._table()
         async for page in pages(bound().store, table.prefix + quoted(prefix)):
             for row in (table.row(entry) for entry in page if entry.key.endswith("/record")):
-                yield unquoted(row.key.removesuffix("/record")), row.value.definition
+                yield unquoted(row.key.removesuffix("/record")), row.value
+
+    async def failing(self, limit: int) -> Sequence[StoredJob]:
+        """Return up to `limit` schedules: those with a parked tick, then those whose last run has failed."""
+        found = [(path, record) async for path, record in self.records() if record.parked or record.failed]
+        found.sort(key=lambda each: not each[1].parked)
+        return [StoredJob(self.workflow, path, record.definition) for path, record in found[:limit]]
+
+    async def key_ids(self) -> dict[str, bytes]:
+        """Return, by path, the id of the key that has encrypted the arguments; empty if none has."""
+        return {
+            path: key_id(_read_definition(each.definition).arguments) async for path, each in self.records()
+        }
+
+    async def rekey(self, path: str) -> None:
+        """Encrypt the arguments with the current key. Raises `NotFound`, `CorruptData` and `Conflict`."""
+
+        def change(record: ScheduleRecord | None) -> ScheduleRecord:
+            if record is None:
+                raise NotFound(f"the schedule {path!r} was removed")
+            plain = _opened(self.workflow, record.definition)
+            definition = replace(plain, arguments=sealed(plain.arguments, self.workflow.encrypt))
+            return replace(record, definition=ENCODER.encode(definition))
+
+        await self._table().update(_record_key(path), change, bound().entropy)
 
     async def _insert(self, job: StoredJob, path: str, record: ScheduleRecord, step: Step) -> None:
-        try:
-            await send_with(step, self._table().put(_record_key(path), record, expect=ABSENT))
-        except Conflict:
-            if not (definition := await self.definition_of(path)):
-                raise
-            if _essence(StoredJob(self.workflow, path, definition)) != _essence(job):
-                raise AlreadyExists(
-                    f"the workflow {self.name} has another schedule {job.id!r}", hint="remove that one first"
-                ) from None
-            await step.saw(b"")
+        put = self._table().put(_record_key(path), record, expect=ABSENT)
+        async for _ in Attempts(bound().entropy):
+            is_full = sum((await self._counts().all()).values()) >= self._limit
+            if definition := await self.definition_of(path):
+                if _essence(StoredJob(self.workflow, path, definition)) != _essence(job):
+                    raise AlreadyExists(
+                        f"the workflow {self.name} has another schedule {job.id!r}",
+                        hint="remove that one first",
+                    )
+                await step.saw(b"")
+                return
+            if is_full:
+                raise TooLarge(
+                    f"the workflow {self.name} may have at most {self._limit:,} schedules",
+                    hint="remove some, or let one schedule serve many. Or raise app.schedules(..., limit=): "
+                    "each takes some kilobytes of memory on every node",
+                )
+            with suppress(Conflict):
+                await send_with(step, joined(put, await self._count(path, 1)))
+                return
+        raise Conflict(f"other schedules changed during each attempt to add {job.id!r}", hint="try again")
+
+    async def _count(self, path: str, change: int) -> Commit:
+        """Return the commit that changes the number of schedules."""
+        counts, key = self._counts(), str(crc32(path.encode()) % _COUNTS)
+        _, count, version = await counts.get(key) or (key, 0, ABSENT)
+        if count + change > 0:
+            return counts.put(key, count + change, expect=version)
+        return counts.delete(key, expect=version)
+
+    def _counts(self) -> Table[int]:
+        prefix = f"{bound().app}/schedule-counts/{quoted(self.name)}/"
+        return Table(bound().store, prefix, int, "a number of schedules")
 
     def _may_access(self, job: StoredJob) -> bool:
         return self.workflow.runs().may_access(self.workflow.name, job.id, job.owner)
@@ -235,7 +295,8 @@ class Schedules(Generic[*Ts]):
 
 
 class _Running(NamedTuple):
-    definition: bytes
+    definition: _Definition
+    """Decrypted, so that a new key does not replace the runner."""
     runner: JobRunner
     task: asyncio.Task[None]
 
@@ -277,14 +338,18 @@ class StoredRunners:
         running = self._running.pop(path, None)
         try:
             definition = b"" if record is None else read_record(record).definition
-            if running is not None and running.definition == definition:
+            if (
+                definition
+                and running is not None
+                and running.definition == _opened(self._workflow, definition)
+            ):
                 self._running[path], running = running, None
             elif definition:
                 job = StoredJob(self._workflow, path, definition)
                 job.arguments  # noqa: B018 - it raises if they are for another version of the program
                 runner = self._runner(job)
                 task = self._background.run(f"the schedule of {job.name!r}", runner.compete)
-                self._running[path] = _Running(definition, runner, task)
+                self._running[path] = _Running(_opened(self._workflow, definition), runner, task)
         except CoterieError as error:
             _log.error("this node cannot run the schedule %r of %s: %s", path, self._workflow.base, error)
         if running is not None:
@@ -300,6 +365,11 @@ def _schedule(cron: str | None, tz: str, every_s: float | None) -> Cron | Every:
     except InvalidConfiguration as error:  # It may come from a user.
         raise InvalidArgument(error.message, hint=error.hint) from None
     raise InvalidArgument("a schedule takes either cron, such as '0 8 * * mon', or every_s")
+
+
+def _opened(workflow: Workflow[..., Any], definition: bytes) -> _Definition:
+    stored = _read_definition(definition)
+    return replace(stored, arguments=unsealed(stored.arguments, workflow.encrypt))
 
 
 def _essence(job: StoredJob) -> tuple[object, ...]:
