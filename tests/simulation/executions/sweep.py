@@ -15,9 +15,10 @@ import logging
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from itertools import count
+from multiprocessing import get_context
 from random import Random
 from typing import NamedTuple
 
@@ -40,6 +41,7 @@ BAD = ("WRONG", "NEEDLESS", "STUCK")
 _LAYOUTS = ("one node", "two nodes", "a node apart from its service")
 _ATTEMPTS = 10
 _MOST_TRIALS = 120
+_PER_PROCESS = 40
 _PATIENCE_S = 900.0
 _SETTLE_S = 4.0
 """For what goes on after an execution: the outbox, and the runs that it has started."""
@@ -227,6 +229,18 @@ def report(case: Case, finding: Finding, *, tries: int = 40) -> str:
     ))  # fmt: skip
 
 
+def _verdicts(case: Case) -> Counter[str]:
+    logging.disable()
+    return Counter(each.verdict for each in sweep(case) if each.trial.met or each.verdict in BAD)
+
+
+def _in_fresh_processes(cases: Iterable[Case]) -> Iterator[tuple[Case, Counter[str]]]:
+    """Sweep each case. A process takes only some, since caches keep the steps of thousands of apps alive."""
+    with get_context("spawn").Pool(1, maxtasksperchild=_PER_PROCESS) as pool:
+        for case in cases:
+            yield case, pool.apply(_verdicts, (case,))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--interruptions", type=int, default=100_000, help="go on until there were so many")
@@ -237,23 +251,24 @@ def main() -> int:
     options = parser.parse_args()
     logging.disable()
     tally: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    failed: list[tuple[Case, Finding]] = []
+    failed: list[Case] = []
     cases = (case for case in map(Case.of, count(options.first)) if case.kind in options.kinds)
-    for programs, case in enumerate(cases, 1):
-        findings = [each for each in sweep(case) if each.trial.met or each.verdict in BAD]
-        tally[case.kind].update(each.verdict for each in findings)
-        if bad := failures(findings):
-            failed.append((case, min(bad, key=lambda each: len(each.trial.story))))
-            print(f"seed {case.seed}, {case.kind}:", dict(Counter(each.verdict for each in bad)), flush=True)
+    began = time.monotonic()
+    for programs, (case, verdicts) in enumerate(_in_fresh_processes(cases), 1):
+        tally[case.kind].update(verdicts)
+        if bad := {verdict: number for verdict, number in verdicts.items() if verdict in BAD}:
+            failed.append(case)
+            print(f"seed {case.seed}, {case.kind}:", bad, flush=True)
         total = sum(row.total() for row in tally.values())
         if total >= options.interruptions or programs % 50 == 0:
-            rate = total / time.process_time()
-            print(f"{total} interrupted runs of {programs} programs, {rate:.0f} a CPU second", flush=True)
+            rate = total / (time.monotonic() - began)
+            print(f"{total} interrupted runs of {programs} programs, {rate:.0f} a second", flush=True)
         if total >= options.interruptions:
             break
     for kind, row in tally.items():
         print(f"{kind:9}", ", ".join(f"{number} {verdict}" for verdict, number in row.most_common()))
-    for case, finding in failed[: options.reports]:
+    for case in failed[: options.reports]:
+        finding = min(failures(sweep(case)), key=lambda each: len(each.trial.story))
         print("\n" + report(case, finding, tries=options.shrink))
     return bool(failed)
 
