@@ -87,8 +87,10 @@ def collect_unstable_tombstones(patch: pytest.MonkeyPatch) -> None:
     """A tombstone is collected before every replica has seen it."""
 
     @around(patch, crdt, "collect")
-    def _(collect: Any, entries: Entries, dot: Dot, _stable: VersionVector, ended: Container[int]) -> Any:
-        return collect(entries, dot, _everything_in(entries), ended)
+    def _(
+        collect: Any, entries: Entries, dot: Dot, _stable: VersionVector, *rest: Any, **options: Any
+    ) -> Any:
+        return collect(entries, dot, _everything_in(entries), *rest, **options)
 
 
 @safeguard("only stable claims are folded")

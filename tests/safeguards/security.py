@@ -332,7 +332,7 @@ def admit_any_number_of_calls(patch: pytest.MonkeyPatch) -> None:
 def measure_nothing(patch: pytest.MonkeyPatch) -> None:
     """What a tenant has stored earlier does not count."""
 
-    async def no_entries(*_: object) -> AsyncIterator[tuple[()]]:
+    async def no_entries(*_: object, **_options: object) -> AsyncIterator[tuple[()]]:
         yield ()
 
     patch.setattr(tenant_block, "pages", no_entries)

@@ -166,7 +166,7 @@ def drop_deadlines(patch: pytest.MonkeyPatch) -> None:
 @safeguard("additions are steps")
 def add_again(patch: pytest.MonkeyPatch) -> None:
     """An execution that runs again adds to a counter again."""
-    patch.setattr(counters, "begin_step", lambda *_: PLAIN)
+    patch.setattr(counters, "begin_step", lambda *_, **_options: PLAIN)
 
 
 @safeguard("bound of caches")

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
+
+from .switches import check_fit
 
 
 def around(patch: pytest.MonkeyPatch, owner: object, name: str) -> Callable[[Callable[..., Any]], None]:
@@ -13,6 +16,7 @@ def around(patch: pytest.MonkeyPatch, owner: object, name: str) -> Callable[[Cal
     original = getattr(owner, name)
 
     def install(wrapper: Callable[..., Any]) -> None:
+        check_fit(original, partial(wrapper, original))
         patch.setattr(owner, name, lambda *args, **options: wrapper(original, *args, **options))
 
     return install
