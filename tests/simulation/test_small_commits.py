@@ -4,20 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import operator
+from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from safeguards.wrapping import await_nothing
 from unit.topics.test_moved_topics import node
-from virtual import FaultyCluster, entries, until, virtual
+from virtual import FaultyCluster, deploy, entries, until, virtual
 
-from coterie import Actor, App, idempotent, step
+from coterie import Actor, App, EncryptionKeys, idempotent, step
 from coterie.engines.memory import store as memory
 from coterie.engines.memory.engine import MemoryEngine
 from coterie.errors import TooLarge
-from coterie.node import NodeConfig
-from coterie.node.data import EngineData, import_data
+from coterie.gateway.admin.indexes import drop_index, indexes
+from coterie.kernel.settings.config import MIN_AUDIT_S
+from coterie.node import NodeConfig, opening
+from coterie.node.data import EngineData, export_data, import_data
+from coterie.node.data_file import DataFile
+from coterie.ports.log import Record
+from coterie.ports.queue import Message
 from coterie.ports.system import SystemClock
+from coterie.security.audit import AuditLog
+from coterie.security.rekey import rekey
 from coterie.state.coordination.inspection import force_release
 from coterie.work.workflows.history import fork
 from coterie.work.workflows.runs import Runs
@@ -146,3 +157,86 @@ async def test_locks_barriers_and_actors() -> None:
         assert set(await asyncio.gather(*(app.barrier("few", 23).wait() for _ in range(23)))) == {1}
         with pytest.raises(TooLarge, match="room for 23 parties"):
             await app.barrier("many", 24).wait()
+
+
+@virtual
+async def test_messages_of_a_queue_that_come_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Broker:
+        check = send = acknowledge = pause = release = close = staticmethod(await_nothing)
+
+        async def receive(self, prefetch: int) -> list[Message]:
+            await until(lambda: waiting, 900)
+            return [waiting.pop() for _ in waiting[:prefetch]]
+
+    waiting = [Message(Record(b"%d" % number), str(number)) for number in NUMBERS * 2]
+    monkeypatch.setattr(opening, "open_topics", lambda *_, **__: {"jobs": Broker()})
+    app, handled = App("small"), list[int]()
+
+    @app.topic("jobs", int, at="amqp://broker.invalid/jobs").subscribe(group="all", concurrency=100)
+    async def handle(number: int) -> None:
+        handled.append(number)
+
+    async with FaultyCluster(app):
+        await until(lambda: not waiting)
+        await asyncio.sleep(5)
+    assert sorted(handled) == NUMBERS
+
+
+@virtual
+async def test_trimming_the_audit_log() -> None:
+    async with FaultyCluster(App("small")) as cluster:
+        log = AuditLog(cluster.nodes[0].runtime)
+        for _ in NUMBERS:
+            await log.write([replace(log.event("ada", "put", "seats"), time=1.0)])
+        await log.trim(MIN_AUDIT_S)
+        assert len([link async for link in log.newest_first()]) < 5
+        await log.verify()
+
+
+def seats_app(*keys: str, indexed: bool = True) -> tuple[App, Any, Any]:
+    app = App("small")
+    seats = app.map("seats", list[int], encrypt=EncryptionKeys(*(key * 32 for key in keys)))
+    return app, seats, indexed and seats.multi_index("taken", lambda each: each, unique=True)
+
+
+@virtual
+async def test_a_backfill_a_new_key_and_dropping_an_index() -> None:
+    app, seats, _ = seats_app("o", indexed=False)
+    async with FaultyCluster(app) as cluster:
+        await seats.put_many({str(n): [n, -n - 1] for n in NUMBERS}, atomic=False)
+        app, seats, taken = seats_app("n", "o")
+        await deploy(cluster, app)
+        await taken.wait_ready()
+        found = await rekey(cluster.nodes[0].runtime)
+        assert [(each.state, each.values) for each in found] == [("rewritten", MANY)]
+        assert [item.key async for item in taken.find(-8)] == ["7"]
+
+        app, seats, _ = seats_app("n", indexed=False)
+        await deploy(cluster, app)
+        await seats.put_many({f"late {n}": [MANY + n] for n in NUMBERS}, ttl_s=60, atomic=False)
+        await asyncio.gather(*(seats.put(f"later {n}", [2 * MANY + n], ttl_s=60) for n in NUMBERS))
+        app, seats, taken = seats_app("n")
+        await deploy(cluster, app)
+        assert [item.key async for item in taken.find(MANY + 7)] == ["late 7"]
+
+        app, seats, _ = seats_app("n", indexed=False)
+        await deploy(cluster, app)
+        await asyncio.sleep(320)  # A node looks for entries that expire every five minutes.
+        [obsolete] = await indexes(cluster.nodes[0].runtime)
+        await drop_index(cluster.nodes[0].runtime, f"seats/{obsolete.id}")
+        areas = Counter(each.key.split("/")[1] for each in await entries(cluster.store, app))
+        assert (areas["map"], areas["derived"]) == (MANY, 0)
+
+
+@virtual
+async def test_restoring_a_file_over_other_data(tmp_path: Path) -> None:
+    app, engines = App("small"), [MemoryEngine(clock=SystemClock()) for _ in range(2)]
+    marks = app.map("marks", int)
+    for number, engine in enumerate(engines):
+        async with node(engine, app):
+            await marks.put_many({f"{number} {n}": n for n in NUMBERS}, ttl_s=600, atomic=False)
+    saved, target = (EngineData("small", NodeConfig(), each.store, each.log) for each in engines)
+    await export_data(saved, tmp_path / "backup")
+    await import_data(DataFile(tmp_path / "backup", "small"), target, replace=True)
+    async with node(engines[1], app):
+        assert {item.key async for item in marks.scan()} == {f"0 {n}" for n in NUMBERS}
