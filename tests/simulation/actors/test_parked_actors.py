@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from actor_kit import ActorCluster, outcomes, virtual
-from virtual import deploy, until
+from virtual import Fault, deploy, until
 
 from coterie import (
     Actor,
@@ -29,7 +29,10 @@ UNFINISHED = "unfinished-message"
 
 
 class Till(ActorCluster):
-    """`charge` writes to a map unless it is `idle`, raises `error` if there is one, and changes the state."""
+    """`charge` writes to a map unless it is `idle`, raises `error` if there is one, and changes the state.
+
+    Before all that, it raises each of `early_errors` once.
+    """
 
     def __init__(self, **options: Any) -> None:
         app = App("till")
@@ -37,6 +40,8 @@ class Till(ActorCluster):
         self.orders = app.topic("orders", int, partitions=1)
         self.error: BaseException | None = None
         self.handler_fails = False
+        self.early_errors = list[Exception]()
+        self.suffix = ""
         self.runs = list[str]()
         self.replies = list[str]()
         self.dying = asyncio.Queue[str]()
@@ -46,8 +51,10 @@ class Till(ActorCluster):
         class Card(Actor[int]):
             async def charge(self, idle: bool = False, writes: int = 1) -> str:
                 till.runs.append(self.key)
+                if till.early_errors:
+                    raise till.early_errors.pop()
                 for _ in range(0 if idle else writes):
-                    await charged.update(self.key, lambda count: count + 1, default=0)
+                    await charged.update(self.key + till.suffix, lambda count: count + 1, default=0)
                 if self.key == "deadly":
                     till.dying.put_nowait(current().node)
                     await asyncio.Event().wait()
@@ -208,9 +215,58 @@ async def test_the_doctor_reports_a_reminder_that_waits_after_an_effect() -> Non
         await until(lambda: c.app.maps["Card"].get("ann"), 10)
 
 
+@pytest.mark.parametrize("fault", [("slow", 0), ("killed", 0), ("lost", 0)])
+@pytest.mark.parametrize("commit", [1, 2])
 @virtual
-async def test_a_long_journal_is_deleted() -> None:
+async def test_a_long_journal_is_deleted(fault: Fault, commit: int) -> None:
+    """The fault meets the last commit of the message, or the next one that deletes pages."""
     async with Till() as c:
-        await c.ann.charge(writes=300)
-        await asyncio.sleep(1)
-        assert not await c.journals()
+        long = list[str]()
+
+        def at_the_end(write: str) -> Fault | None:
+            if "/reply/" in write or (long and "/step/" in write):
+                long.append(write)
+                return fault if len(long) == commit else None
+            return None
+
+        c.fault = at_the_end
+        async with c.caller():
+            await outcomes(c.ann.charge(writes=260))
+        await asyncio.sleep(10)
+        assert (await c.charged.get("ann"), await c.app.maps["Card"].get("ann")) == (260, 1)
+        assert not [key for key in await c.keys() if "/step/" in key or "/reminder/" in key]
+
+
+@pytest.mark.parametrize("errors", [1, 9])
+@virtual
+async def test_an_error_before_the_replay_has_ended_is_a_failed_attempt(errors: int) -> None:
+    async with Till() as c:
+        c.error = Unavailable("not yet")
+        charging = asyncio.ensure_future(outcomes(c.ann.charge()))
+        await until(lambda: c.charged.get("ann"))
+        c.error, c.early_errors[:] = None, [ConnectionError("its data")] * errors
+        [answer] = await charging
+        assert answer == "receipt 1" if errors == 1 else isinstance(answer, Parked)
+        shown = [each.error for each in await admin.reminders(c.nodes[0].runtime)]
+        assert (shown, await c.charged.get("ann")) == ([] if errors == 1 else ["ConnectionError"], 1)
+
+
+@pytest.mark.parametrize("encrypt", [None, EncryptionKeys("k" * 32)], ids=["plain", "encrypted"])
+@virtual
+async def test_the_doctor_says_how_a_message_has_diverged(encrypt: EncryptionKeys | None) -> None:
+    async with Till(**({"encrypt": encrypt} if encrypt else {})) as c:
+        c.error = Unavailable("not yet")
+        await c.ann.later()
+        await until(lambda: c.charged.get("ann"))
+        c.suffix = "-private"
+        await asyncio.sleep(10)
+        findings = (await doctor(c.nodes[0].runtime)).findings
+        [summary] = [each.summary for each in findings if each.check == "actor_parked"]
+        if encrypt:
+            assert "Diverged" in summary
+            assert "private" not in f"{findings} {await c.entries()}"
+        else:
+            assert "asks for 'update charged/ann-private'" in summary
+            assert "once(function)" in summary
+        [refusal] = await outcomes(c.ann.total())
+        assert "private" not in str(refusal), "the caller may be somebody else"

@@ -53,7 +53,7 @@ class Actors(msgspec.Struct, frozen=True):
 
 
 class ReminderSummary(msgspec.Struct, frozen=True):
-    """A reminder. `due` is its next attempt, in seconds since 1970. `error` is the type of its last error."""
+    """A reminder. `due` is its next attempt, in seconds since 1970."""
 
     type: str
     key: str
@@ -63,6 +63,7 @@ class ReminderSummary(msgspec.Struct, frozen=True):
     every_s: float | None
     failures: int
     error: str
+    """The type of its last error. If that is `Diverged`, also what differs, unless the actor is encrypted."""
     parked: bool
     """Whether it has given up, and waits for a person."""
     outages: int
@@ -223,7 +224,7 @@ async def _reminders(
     found = []
     async for page in pages(runtime.ports.store, prefix):
         for entry in page:
-            if (each := read_reminder(entry.value)).failures or not failing:
+            if (each := read_reminder(entry.value)).failures or not (failing or each.is_cleanup):
                 tenant, key = spec.split(each.path)
                 name = unquoted(entry.key.rpartition("/")[2])
                 summary = ReminderSummary(

@@ -198,6 +198,10 @@ class Execution:
         if self._replay is not None:
             self._replay.abort()
 
+    def blame(self, error: BaseException) -> None:
+        """Let `error` count as why the attempt has stopped: the first reason has only followed from it."""
+        self._stopped = error
+
     def cause_of(self, error: BaseException) -> BaseException:
         """Stop, and return why the attempt has failed: `error`, unless that only followed from another."""
         stopped, self.has_left = self._stopped, True

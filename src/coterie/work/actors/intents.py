@@ -14,7 +14,7 @@ from ...kernel.partitions.groups import Replaced
 from ...ports.context import save_session
 from ...ports.store import ABSENT, Check, Commit, Put
 from .effects import Effects
-from .records import Interrupted, Message, Reminder, encode
+from .records import ERROR_BYTES, Interrupted, Message, Reminder, encode
 from .stored import StoredActor
 
 __all__ = ["Intent", "commit_intent"]
@@ -47,16 +47,17 @@ class Intent:
 
     async def _write(self, record: Reminder) -> None:
         actor, resources, value = self._actor, self._actor.resources, encode(record)
-        if len(value) > resources.limits.max_value_bytes:
+        if len(value) > (most := resources.limits.max_value_bytes - 2 * ERROR_BYTES):  # Failures add to it.
             raise TooLarge(
                 f"the arguments of {record.target} take {len(value):,} bytes, and a message with outside "
-                f"effects must fit in {resources.limits.max_value_bytes:,}",
+                f"effects must fit in {most:,}",
                 hint="store the data elsewhere, and pass its key",
             )
         self.sent = True
         actor.partition.unfinished.add(actor.path)
         unanswered = Check(resources.spec.keys.replies + record.id, ABSENT)
-        checks = Check(actor.key, actor.version), unanswered
+        no_old_journal = Check(resources.spec.keys.cleanup(actor.path, record.id), ABSENT)
+        checks = Check(actor.key, actor.version), unanswered, no_old_journal
         await commit_intent(actor, Commit((Put(actor.unfinished_key, value),), (), checks))
         self.recorded = True
 

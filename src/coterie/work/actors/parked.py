@@ -5,9 +5,11 @@ Each function changes the Store alone. Its caller tells the nodes.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
-from ...errors import Cancelled, Outcome
+from ...errors import Cancelled, Conflict, Outcome
 from ...kernel import Retention, Runtime, StepRecord, read_all
 from ...kernel.commits import erase, joined
 from ...kernel.executions import EFFECT
@@ -26,14 +28,14 @@ from .records import (
 )
 from .spec import ActorSpec
 
-__all__ = ["end", "resume"]
+__all__ = ["delete_journal", "end", "resume"]
 
 
 async def resume(store: Store, spec: ActorSpec, entry: Entry, *, restart: bool) -> None:
     """Give what is parked in `entry` new attempts; with `restart`, on an empty journal."""
     record, unchanged = read_reminder(entry.value), Check(entry.key, entry.version)
     if restart and is_intent(entry):  # A reminder that has had an effect is an unfinished message.
-        await _erase_journal(store, spec, record, unchanged)
+        await erase(store, reversed(await _journal(store, spec, record)), (unchanged,))  # It leaves no gap.
     await store.commit(Commit((Put(entry.key, encode(replace(record, parked=False))),), (), (unchanged,)))
 
 
@@ -46,8 +48,19 @@ async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
         return
     message = read_message(spec.states.opened(Entry(spec.keys.states + record.path, record.body, ABSENT)))
     ending = await (_skipped if message.reminder else _answered)(runtime, spec, record, message)
-    await store.commit(joined(commit, ending, Commit(checks=(Check(entry.key, entry.version),))))
-    await _erase_journal(store, spec, record)
+    cleanup = Put(
+        spec.keys.cleanup(record.path, record.id), encode(Reminder.of_cleanup(record.path, record.id))
+    )
+    version = await store.commit(
+        joined(commit, ending, Commit((cleanup,), (), (Check(entry.key, entry.version),)))
+    )
+    with suppress(Conflict):  # A node was quicker.
+        await delete_journal(store, spec, record, Check(cleanup.key, version))
+
+
+async def delete_journal(store: Store, spec: ActorSpec, record: Reminder, cleanup: Check) -> None:
+    """Delete the journal of a message that has ended, and then the reminder to do so."""
+    await erase(store, (*await _journal(store, spec, record), cleanup.key), (cleanup,))
 
 
 async def _skipped(runtime: Runtime, spec: ActorSpec, record: Reminder, message: Message) -> Commit:
@@ -72,6 +85,5 @@ async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message
     return Commit(tuple(puts))
 
 
-async def _erase_journal(store: Store, spec: ActorSpec, record: Reminder, *checks: Check) -> None:
-    entries = await read_all(store, spec.keys.journal(record.id))
-    await erase(store, [entry.key for entry in reversed(entries)], checks)
+async def _journal(store: Store, spec: ActorSpec, record: Reminder) -> list[str]:
+    return [entry.key for entry in await read_all(store, spec.keys.journal(record.id))]

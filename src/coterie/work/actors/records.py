@@ -3,6 +3,7 @@
 map/<type>/<path>                                the state; the path is the key, after its tenant if any
 actor/group/...                                  plans and owners of partitions, as for consumer groups
 actor/reminder/<type>/<partition>/<path>/<name>  a `Reminder`, or the record of an unfinished `Message`
+actor/reminder/<type>/<partition>/<message id>   a `Reminder` to delete the pages of a message that has ended
 actor/reply/<message id>                         a `Reply`; it expires
 actor/step/<message id>/...                      the pages of a message's execution, until it has ended
 """
@@ -16,7 +17,7 @@ from zlib import crc32
 import msgspec
 
 from ...calls.services.outcomes import Redirect
-from ...errors import Outcome, Unavailable
+from ...errors import Diverged, Outcome, Unavailable
 from ...kernel.executions import Again, Failed
 from ...kernel.names import quoted
 from ...kernel.partitions.keys import GroupKeys
@@ -25,6 +26,7 @@ from ...ports.context import Caller, Principal
 from ...ports.store import Entry
 
 __all__ = [
+    "ERROR_BYTES",
     "PARTITIONS",
     "REPLY",
     "RETRY_WINDOW_S",
@@ -49,6 +51,8 @@ PARTITIONS = 64
 """Per actor type. All nodes and all stored reminders depend on this number, so it is not a setting."""
 RETRY_WINDOW_S = 120.0
 """For how long a client resends a message. Replies to messages without a key are kept twice as long."""
+ERROR_BYTES = 500
+"""How much a reminder keeps of its last error."""
 REPLY = "reply"
 """In the journal of an execution that has sent a message: its reply, if the message has changed something."""
 UNFINISHED = "unfinished-message"
@@ -105,13 +109,23 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     failures: int = 0
     retry_at: float = 0.0
     error: str = ""
-    """The type of the last error. Its message is only logged, since it may hold data."""
+    """The type of the last error, and how the code has diverged. Other messages may hold data."""
     seen: str = ""
     """The causal context in which it was set."""
     parked: bool = False
     """Whether it has given up, and waits for a person. A parked message keeps its actor."""
     outages: int = 0
     """How many attempts in a row have met an outage."""
+
+    @classmethod
+    def of_cleanup(cls, path: str, id_: str) -> Reminder:
+        """Return the reminder to delete the journal of the message `id_`."""
+        return cls(id_, path, "", b"", 0.0)
+
+    @property
+    def is_cleanup(self) -> bool:
+        """Whether it deletes a journal, and calls nothing."""
+        return not self.target
 
     @property
     def turn_id(self) -> str:
@@ -123,15 +137,18 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """When to run it, unless it is parked."""
         return max(self.due, self.retry_at)
 
-    def after(self, verdict: Again | Failed, now: float) -> Reminder:
+    def after(self, verdict: Again | Failed, now: float, *, is_secret: bool) -> Reminder:
         """Return it as operators should see it after a failed attempt.
 
         The count that decides is the journal's.
         """
+        error = type(verdict.error).__name__ if verdict.error else self.error
+        if isinstance(verdict.error, Diverged) and not is_secret:
+            error = f"{error}: {verdict.error}".encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
         return msgspec.structs.replace(
             self,
             failures=max(1, verdict.tries.failures + verdict.tries.deaths),
-            error=type(verdict.error).__name__ if verdict.error else self.error,
+            error=error,
             retry_at=now + verdict.pause_s if isinstance(verdict, Again) else 0.0,
             parked=isinstance(verdict, Failed),
             outages=verdict.tries.outages,
@@ -189,6 +206,10 @@ class ActorKeys:
     def journal(self, id_: str) -> str:
         """Return the prefix of the pages of a message."""
         return f"{self.steps}{id_}/"
+
+    def cleanup(self, path: str, id_: str) -> str:
+        """Return the key of the reminder to delete the journal of a message."""
+        return self.reminders_in(partition_of(path)) + id_
 
     def reminder(self, path: str, name: str = "") -> str:
         """Return the key of a reminder, or without `name` the prefix of an actor's reminders."""

@@ -71,7 +71,10 @@ async def _note_failure(turn: Turn, verdict: Again | Failed) -> None:
     actor, resources = turn.actor, turn.actor.resources
     resources.note_failure(f"{actor.name}.{turn.method.name}", verdict)
     if (entry := await actor.get(actor.unfinished_key)) is not None:
-        put = Put(entry.key, encode(read_reminder(entry.value).after(verdict, resources.clock.time())))
+        record = read_reminder(entry.value).after(
+            verdict, resources.clock.time(), is_secret=resources.is_secret
+        )
+        put = Put(entry.key, encode(record))
         await commit_intent(actor, Commit((put,), (), (Check(entry.key, entry.version),)))
 
 
@@ -86,7 +89,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str)
         words = (actor.resources.spec.name, key, UNFINISHED, *(("--tenant", tenant) if tenant else ()))
         raise Parked(
             f"{actor.name} is parked: its message {found.target.partition('(')[0]} has had effects, "
-            f"and cannot be finished ({found.error})",
+            f"and cannot be finished ({found.error.partition(':')[0]})",  # The rest is for operators.
             hint=f"correct the cause, and run `coterie actors resume-reminder TARGET {shlex.join(words)}`; "
             "`cancel-reminder` ends the message instead",
             outcome=Outcome.UNKNOWN if waiting == found.id else Outcome.NOT_APPLIED,

@@ -25,6 +25,7 @@ from .activation import Activation
 from .actor import Actor
 from .agenda import MAX_EXPECTED
 from .effects import Effects
+from .parked import delete_journal
 from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, is_intent, read_reminder
 from .resources import Resources
 from .stored import OwnedPartition
@@ -89,7 +90,7 @@ class Reminders:
                         self._partition.unfinished.add(reminder.path)
                     elif (
                         first
-                        and not reminder.parked
+                        and not (reminder.parked or reminder.is_cleanup)
                         and len(self._inherited) < MAX_EXPECTED
                         and reminder.next_attempt <= await self._resources.clock.now()
                     ):
@@ -125,6 +126,10 @@ class Reminders:
     async def _run_if_due(self, entry: Entry, reminder: Reminder) -> None:
         if reminder.parked or reminder.next_attempt > await self._resources.clock.now():
             self._expect(entry, reminder)
+        elif reminder.is_cleanup:
+            await delete_journal(
+                self._resources.store, self._resources.spec, reminder, Check(entry.key, entry.version)
+            )
         elif is_intent(entry):
             await self._wake(reminder)
             self.failing.discard(entry.key)
@@ -185,6 +190,8 @@ class Reminders:
             )
         if isinstance(verdict, Again) and len(self._after) < MAX_EXPECTED:
             self._after[turn.id] = verdict
-        put = Put(entry.key, encode(reminder.after(verdict, resources.clock.time())))
+        put = Put(
+            entry.key, encode(reminder.after(verdict, resources.clock.time(), is_secret=resources.is_secret))
+        )
         await self._partition.owner.commit(Commit((put,), (), (Check(entry.key, entry.version),)))
         self._agenda.expect(entry.key, 0.0)

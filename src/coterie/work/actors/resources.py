@@ -81,6 +81,11 @@ class Resources:
         """Count an event for the metrics."""
         self._events.add((self.spec.name, event))
 
+    @property
+    def is_secret(self) -> bool:
+        """Whether the actors are encrypted."""
+        return self.spec.encrypt is not None
+
     def note_failure(self, what: str, verdict: Again | Failed) -> None:
         """Log and count a failed attempt at work that has no caller."""
         error, is_parked = verdict.error, isinstance(verdict, Failed)
@@ -89,11 +94,12 @@ class Resources:
             self.count("diverged")
         if is_parked:
             self.count("parked")
-        _log.log(
+        _log.log(  # The doctor quotes the line, but not its traceback.
             logging.WARNING if verdict.tries.outages else logging.ERROR,
-            "%s failed, and is %s: %s: %s",
-            what, "parked" if is_parked else "retried", type(error).__name__, error,
-            exc_info=error and unexpected(error),
+            "%s failed, and is %s: %s%s",
+            what, "parked" if is_parked else "retried",
+            type(error).__name__, "" if self.is_secret else f": {error}",
+            exc_info=error if self.is_secret else error and unexpected(error),
         )  # fmt: skip
 
     def forget_leases(self) -> None:

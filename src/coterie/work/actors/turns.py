@@ -8,15 +8,14 @@ from typing import Any
 
 import msgspec
 
-from ...errors import CoterieError, InvalidArgument
+from ...errors import CoterieError, Diverged, InvalidArgument
 from ...kernel import Execution, Journal, Step
-from ...kernel.commits import erase
 from ...kernel.executions import NoEffects, called_without_effects, is_cancelled, is_outage
 from ...ports.context import CURRENT, Call, Caller
 from ...ports.store import Put
 from .effects import Effects
 from .intents import Intent
-from .records import Interrupted, Message
+from .records import Interrupted, Message, Reminder
 from .spec import Method
 from .stored import StoredActor
 
@@ -92,8 +91,8 @@ class Turn(msgspec.Struct, eq=False):
 
         Deleting its own records does not count.
         """
-        own = self.actor.unfinished_key, self.actor.resources.spec.keys.steps
-        return self.has_effects or any(key != own[0] and not key.startswith(own[1]) for key in writes)
+        own, steps = (self.actor.unfinished_key, self._cleanup_key), self.actor.resources.spec.keys.steps
+        return self.has_effects or any(key not in own and not key.startswith(steps) for key in writes)
 
     def prepare_intent(self, here: Call) -> None:
         """Give a call or a reminder its intent. Call it first: the method may change its arguments."""
@@ -107,19 +106,23 @@ class Turn(msgspec.Struct, eq=False):
             self.intent = Intent(self.actor, message)
 
     def clean_up(self) -> None:
-        """Let the commit of this turn delete its intent and its journal, if the Store may have them."""
+        """Let the commit of this turn delete its intent and its journal, if the Store may have them.
+
+        If the pages are too many or not all known, it sets a reminder to delete them.
+        """
         if self.intent is not None and self.intent.sent:
             self.intent.finish(self.open_effects())
         if self.execution is not None and (keys := sorted(self.execution.pages.keys)):
-            effects, resources = self.open_effects(), self.actor.resources
-            room = max(0, resources.limits.max_commit_keys - _OTHER_KEYS - len(effects.writes))
-            effects.writes.update(dict.fromkeys(keys[:room]))
-            if rest := keys[room:]:
-                effects.on_commit.append(lambda: resources.spawn(self._erase(rest)))
+            effects, actor = self.open_effects(), self.actor
+            room = actor.resources.limits.max_commit_keys - _OTHER_KEYS - len(effects.writes)
+            if len(keys) <= room and not self.execution.in_doubt:
+                effects.writes.update(dict.fromkeys(keys))
+            else:
+                effects.set_reminder(self._cleanup_key, Reminder.of_cleanup(actor.path, self.id))
 
-    async def _erase(self, keys: list[str]) -> None:
-        with self.actor.resources.logging_failure(f"deleting the journal of {self.label}"):
-            await erase(self.actor.resources.store, keys)
+    @property
+    def _cleanup_key(self) -> str:
+        return self.actor.resources.spec.keys.cleanup(self.actor.path, self.id)
 
     def open_effects(self) -> Effects:
         """Return its effects. Most turns have none, so they are made at the first use."""
@@ -176,11 +179,15 @@ class Turn(msgspec.Struct, eq=False):
         if execution is None:
             return error, False
         is_reply = isinstance(error, Exception) and not self.is_reminder and not execution.is_stopped
-        if is_reply and (self.actor.resources.errors.find(error) or not is_outage(error)):
+        is_declared = is_reply and self.actor.resources.errors.find(error)
+        if is_declared or (is_reply and not is_outage(error)):
             try:
                 await execution.end(error)
             except CoterieError as refused:
-                error = refused
+                if isinstance(refused, Diverged) and not is_declared:
+                    execution.blame(error)  # An earlier attempt has got further, so the error may pass.
+                else:
+                    error = refused
             else:
                 return error, False
         error = execution.cause_of(error)
