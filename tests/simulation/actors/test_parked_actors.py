@@ -270,3 +270,14 @@ async def test_the_doctor_says_how_a_message_has_diverged(encrypt: EncryptionKey
             assert "once(function)" in summary
         [refusal] = await outcomes(c.ann.total())
         assert "private" not in str(refusal), "the caller may be somebody else"
+
+
+@virtual
+async def test_the_wait_before_an_attempt_does_not_turn_its_outage_into_a_failure() -> None:
+    async with Till(recovery_attempts=1, reminder_timeout_s=1) as c:
+        c.error = Unavailable("not yet")
+        c.fault = lambda write: ("slow", 2) if write.endswith("/tries") else None
+        await c.ann.later()
+        await asyncio.sleep(20)
+        c.error = None
+        await until(lambda: c.app.maps["Card"].get("ann"), 20)

@@ -91,16 +91,17 @@ class Supervisor:
         *,
         after: Again | None = None,
         deaths: int = 0,
-        deadline: float | None = None,
+        timeout_s: float | None = None,
         is_final: Callable[[BaseException], bool] = never,
     ) -> Done[T] | Again | Failed:
         """Run `work` once, and say what follows. Raises only if somebody asks the task or the process to end.
 
-        `admit` and `judge` explain the parameters.
+        `timeout_s` is the limit that `work` sets itself. `admit` and `judge` explain the other parameters.
         """
         async with self.admit(execution, policy, after=after, deaths=deaths) as verdict:
             if verdict is not None:
                 return verdict
+            deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
             try:
                 return Done(await execution.run(work, is_final))
             except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node

@@ -49,7 +49,7 @@ class Unfinished:
                 resources.spec.retry,
                 after=after,
                 deaths=1,
-                deadline=resources.loop.time() + timeout_s,
+                timeout_s=timeout_s,
                 is_final=lambda _error: self.intent.is_ending,
             )
             if not isinstance(verdict, Again) or verdict.error is not None:

@@ -174,7 +174,7 @@ class Reminders:
             resources.spec.retry,
             after=self._after.pop(turn.id, None),
             deaths=is_inherited,
-            deadline=resources.loop.time() + resources.spec.reminder_timeout_s,
+            timeout_s=resources.spec.reminder_timeout_s,
             is_final=has_moved_on,
         )
         self._inherited.discard(entry.key)
