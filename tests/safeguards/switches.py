@@ -28,9 +28,11 @@ class StaleMutantError(Exception):
 
 def check_fit(original: object, replacement: Callable[..., Any]) -> None:
     """Raise unless `replacement` takes both the fewest and the most arguments that `original` takes."""
-    if not inspect.isfunction(original):
+    if not (inspect.isfunction(original) or inspect.ismethod(original)):
         return
-    every = inspect.signature(original, follow_wrapped=False).parameters.values()
+    every = inspect.signature(original).parameters.values()
+    if any(each.kind is each.VAR_POSITIONAL for each in every):  # Such as a mutant that is installed again.
+        return
     for given in (every, [each for each in every if each.default is each.empty]):
         positional = [each for each in given if each.kind <= each.POSITIONAL_OR_KEYWORD]
         keywords = {each.name: each for each in given if each.kind is each.KEYWORD_ONLY}
@@ -49,7 +51,7 @@ class _Patch(pytest.MonkeyPatch):
 
     def setattr(self, target: Any, name: Any, *value: Any, **options: Any) -> None:
         if value and inspect.isfunction(value[0]):
-            check_fit(inspect.getattr_static(target, name, None), value[0])
+            check_fit(getattr(target, name, None), value[0])
             value = (self._watched(value[0]),)
         super().setattr(target, name, *value, **options)
 
@@ -70,7 +72,7 @@ class _Patch(pytest.MonkeyPatch):
     def _watching(self) -> Iterator[None]:
         try:
             yield
-        except (AttributeError, TypeError) as error:
+        except (AttributeError, StaleMutantError, TypeError) as error:
             if Path(traceback.extract_tb(error.__traceback__)[-1].filename).parent == Path(__file__).parent:
                 self.stumbles.append(error)
             raise
